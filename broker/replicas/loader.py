@@ -34,7 +34,7 @@ from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
 from storage.segment.format import CorruptLog, UnknownFormat
-from storage.segment.layout import LogConfig, RangeHooks, RollEvent
+from storage.segment.layout import LogConfig, RangeHooks
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
@@ -386,9 +386,6 @@ class ReplicaLoader:
             assert replica is not None
             return replica.active.segment_id + 1
 
-        def publish(event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-            raise AssertionError("a replica rolls its segments through Raft entries")
-
         def failed(error: KafkaError) -> None:
             log.error("%s; this replica takes no more writes", error.message)
             if hosted.stage is Stage.HERE:
@@ -404,12 +401,11 @@ class ReplicaLoader:
 
         return RangeHooks(
             allocate_segment_id,
-            publish,
             on_progress=lambda partitions: self._events.on_progress(hosted.number, partitions),
             on_failed=failed,
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
-            on_rolled=lambda event: self._scheduler.call_soon(self._rolled, hosted),
+            on_rolled=lambda: self._scheduler.call_soon(self._rolled, hosted),
         )
 
     def _rolled(self, hosted: HostedReplica) -> None:

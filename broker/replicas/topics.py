@@ -21,7 +21,6 @@ from broker.replicas.deleted_sequences import DeletedSequences
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
 from storage.log.replicated.replica import RangeReplica
-from storage.log.sequencing import SequencedRange
 from storage.segment.layout import LogConfig
 from storage.segment.producers import ProducerBudget, ProducerStates
 from txn import keys
@@ -258,7 +257,7 @@ class RangeTopics:
                 replica.reconfigure(topic.rules.log_config(self.config))
 
     def _grow(self, topic: ReplicatedTopic, group: int, first: int, last: int) -> None:
-        absent = cast(SequencedRange, AbsentRange(first, last))
+        absent = cast(RangeReplica, AbsentRange(first, last))
         added = [
             Partition(topic.name, topic.id, index, self._log_of(group, index) or absent)
             for index in range(first, last + 1)
@@ -269,7 +268,7 @@ class RangeTopics:
         self.changes += 1
         self.on_grown(topic)
 
-    def _log_of(self, group: int, index: int) -> SequencedRange | None:
+    def _log_of(self, group: int, index: int) -> RangeReplica | None:
         """Return the local replica of `group`, or else of a parent, that holds partition `index`."""
         for one in (group, *self.ranges[group].parents):
             record = self.ranges.get(one)
@@ -281,7 +280,7 @@ class RangeTopics:
     def _serve(self, group: int) -> None:
         """Point each partition of the range at its current local replica."""
         record = self.ranges[group]
-        absent = cast(SequencedRange, AbsentRange(record.first, record.last))
+        absent = cast(RangeReplica, AbsentRange(record.first, record.last))
         for partition in self.served_by(group):
             log = self._log_of(group, partition.index)
             if log is None and not isinstance(partition.log, AbsentRange):

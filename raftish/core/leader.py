@@ -48,6 +48,7 @@ class Leadership:
         self._log = raft.log
         self._config = raft.config
         self._id = raft.node_id
+        self._term = raft.term
         self.progress: dict[int, Progress] = {}
         self.barriers = PendingBarriers()
         self.quiescence = LeaderQuiescence(raft, self.progress)
@@ -76,11 +77,13 @@ class Leadership:
     def append(self, kind: Kind, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         """Append entries and return their first and last index. Raises `NotNow` if too much is uncommitted."""
         size = sum(map(len, payloads))
-        if self._uncommitted and self._uncommitted_bytes + size > self._config.max_uncommitted_bytes:
+        is_full = self._uncommitted_bytes + size > self._config.max_uncommitted_bytes
+        if is_full and self._uncommitted and kind is Kind.NORMAL:
             raise NotNow(f"{self._uncommitted_bytes} bytes wait to be committed")
         self.quiescence.end()
+        self._raft.is_alone = False
         first = self._log.last_index + 1
-        self._log.append(map(Entry, repeat(self._raft.term), count(first), repeat(kind), payloads))
+        self._log.append(list(map(Entry, repeat(self._term), count(first), repeat(kind), payloads)))
         self._uncommitted.append((self._log.last_index, size))
         self._uncommitted_bytes += size
         if flush:
@@ -129,6 +132,11 @@ class Leadership:
     # fault point: raft.has-committed-in-term
     def _has_committed_in_term(self) -> bool:
         return self._log.term_at(self._raft.commit) == self._raft.term
+
+    # fault point: raft.leader-is-alone
+    def is_alone(self) -> bool:
+        """Whether this node is the only member, for good: it has committed that configuration, and in its own term."""
+        return not self.progress and not self._change_is_pending() and self._has_committed_in_term()
 
     def members_changed(self, now_ms: float) -> None:
         self._quorum_until_ms = NEVER

@@ -7,14 +7,14 @@ that was truncated in the meantime counts only up to the truncation, even if the
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
 from raftish.core.entries import PAYLOAD, Entry
 
 
 class LogView(Protocol):
-    """The driver's log. The core reads from it only entries that have been reported durable."""
+    """The driver's log. The core reads from it only entries that the driver has written."""
 
     @property
     def first_index(self) -> int:
@@ -45,6 +45,8 @@ class RaftLog:
         self._writes: deque[list[int]] = deque()
         """[seq, last index] of each write that the driver has not yet reported durable, oldest first."""
         self._truncate_from: int | None = None
+        self.has_unwritten = False
+        """Whether the log has changed since `take_unwritten`."""
         self.last_index = view.last_index
         self.last_term = view.term_at(view.last_index) or 0
 
@@ -96,13 +98,20 @@ class RaftLog:
                 low = middle
         return high
 
-    def append(self, entries: Iterable[Entry]) -> None:
-        for entry in entries:
-            if entry.index != self.last_index + 1 or entry.term < self.last_term:
-                raise AssertionError(f"{entry.term}/{entry.index} after {self.last_term}/{self.last_index}")
-            self._tail.append(entry)
-            self.last_index = entry.index
-            self.last_term = entry.term
+    def append(self, entries: Sequence[Entry]) -> None:
+        """Append consecutive entries whose terms do not decrease."""
+        first, last = entries[0], entries[-1]
+        if first.index != self.last_index + 1 or first.term < self.last_term:
+            raise AssertionError(f"{first.term}/{first.index} after {self.last_term}/{self.last_index}")
+        self._tail += entries
+        self.has_unwritten = True
+        self.last_index, self.last_term = last.index, last.term
+
+    def extend(self, count: int) -> None:
+        """Add `count` entries of the last term that only the driver has. It must have written all earlier ones."""
+        self._tail.clear()
+        self._submitted_index = self.last_index = self.last_index + count
+        self._tail_first = self.last_index + 1
 
     def truncate(self, first: int) -> None:
         """Remove the entries from index `first` on."""
@@ -112,6 +121,7 @@ class RaftLog:
             self._tail.clear()
             self._tail_first = first
         last = first - 1
+        self.has_unwritten = True
         if self._submitted_index > last:
             self._submitted_index = last
             self._truncate_from = first if self._truncate_from is None else min(first, self._truncate_from)
@@ -128,20 +138,24 @@ class RaftLog:
         self._tail_first = index + 1
         self._writes.clear()
         self._truncate_from = None
+        self.has_unwritten = False
         self.last_index = self._submitted_index = self.durable_index = index
         self.last_term = self._view.term_at(index) or 0
 
     # Writes.
 
-    @property
-    def has_unwritten(self) -> bool:
-        return self._truncate_from is not None or self._submitted_index < self.last_index
+    def take_for_driver(self) -> list[Entry]:
+        """Return the unwritten entries, for a leader's driver to write now. The next output gives them a `seq`."""
+        entries = self._tail[self._submitted_index + 1 - self._tail_first :]
+        self._submitted_index = self.last_index
+        return entries
 
     def take_unwritten(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
         """Return (truncate from, entries to append) for the driver to write as output `seq`."""
         truncate_from, self._truncate_from = self._truncate_from, None
         entries = tuple(self._tail[self._submitted_index + 1 - self._tail_first :])
         self._submitted_index = self.last_index
+        self.has_unwritten = False
         self._writes.append([seq, self.last_index])
         return truncate_from, entries
 

@@ -125,6 +125,8 @@ class Raft:
         self.role = Role.FOLLOWER
         self.leader: int | None = None
         self.leadership: Leadership | None = None
+        self.is_alone = False
+        """This node leads a group without other members. See docs/raft.md, "A group of one"."""
         self.commit = max(self.log.first_index - 1, commit)
         self._jitter = jitter
         # A restarted node may have answered a leader just before it stopped, so stickiness applies. A new replica
@@ -323,6 +325,11 @@ class Raft:
         elif self.leadership is not None:
             self.leadership.advance_commit()
 
+    def persisted_alone(self, index: int) -> None:
+        """Report that the log is durable up to `index`, which commits it. Requires `is_alone`."""
+        if index > self.commit:
+            self.commit = self.log.durable_index = index
+
     def snapshot_installed(
         self, now_ms: float, known_members: Iterable[tuple[int, Membership]] | None = None
     ) -> None:
@@ -358,6 +365,8 @@ class Raft:
         """Return the work that has accumulated since the last call."""
         if self.leadership is not None:
             self.leadership.send_all()
+            if not self.leadership.progress:
+                self.is_alone = self.leadership.is_alone()
         else:
             self.rebuild.finish_if_caught_up()
             self.following.acknowledge()
@@ -430,6 +439,7 @@ class Raft:
         if self.leadership is not None:
             self.outbox.output.barriers += self.leadership.barriers.fail_all()
             self.leadership = None
+            self.is_alone = False
             self._arm_timeout()
         self._move(Role.FOLLOWER)
         self.leader = leader

@@ -25,6 +25,7 @@ class ReplicaState(Protocol):
     commit: int
     liveness: NodeLiveness | None
     has_offered_quiescence: bool
+    is_alone: bool
 
     @property
     def term(self) -> int: ...

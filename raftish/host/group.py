@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
@@ -45,6 +46,7 @@ class GroupHost(Protocol):
 
     scheduler: Scheduler
     hard_states: HardStates
+    on_activity: Callable[[int], None]
 
     def now_ms(self) -> float:
         """The node's monotonic clock."""
@@ -93,6 +95,8 @@ class Group:
         self._unflushed_seq = 0
         """The last output that is written and whose flush has not been requested; 0 if there is none."""
         self._log_is_dirty = False
+        self._has_own_write = False
+        """Whether the log has entries from `propose_written` that no output has covered yet."""
         self._reported_leader: tuple[int | None, int] = (None, -1)
         self._applying_bytes = raft.config.max_message_bytes
 
@@ -127,6 +131,43 @@ class Group:
         else:
             self.flush_now()
         return proposed
+
+    def propose_written(self, payloads: Sequence[bytes], linger_ms: float) -> None:
+        """Like `propose`, for a `LogMachine` that writes these entries to its log itself, as soon as this returns.
+
+        That spares it from decoding what it has just encoded. If that write fails, the next `GroupLog.write` must
+        raise OSError.
+        """
+        self._check()
+        self.raft.propose(payloads, self._host.now_ms(), flush=False)
+        self.raft.log.take_for_driver()
+        self._has_own_write = True
+        self._host.wake(self)
+        if linger_ms:
+            self._defer_flush(sum(map(len, payloads)), min(linger_ms, LINGER_MS))
+        else:
+            self.flush_now()
+
+    def append_alone(self, count: int) -> bool:
+        """Like `propose_written` for `count` entries, if this node is the only member. Returns False if it is not.
+
+        Nothing is replicated, so the core only counts the entries. The log flushes them and calls `commit_alone`.
+        """
+        if not self.raft.is_alone:
+            return False
+        self.raft.log.extend(count)
+        return True
+
+    def commit_alone(self, index: int) -> bool:
+        """Report a flush up to `index`. Returns whether that commits the entries, which the caller then applies.
+
+        If the group has grown since, they are committed with its membership entry instead.
+        """
+        if not self.raft.is_alone:
+            return False
+        self.raft.persisted_alone(index)
+        self._host.on_activity(self.number)
+        return True
 
     @property
     def next_index(self) -> int:
@@ -184,7 +225,8 @@ class Group:
 
     def flush_now(self) -> None:
         """Commit all proposals now, including the lazy ones and those whose flush is deferred."""
-        self._propose_lingering()
+        if self._lingering:
+            self._propose_lingering()
         self._hurry_at_ms = None
         self._deferred_bytes = self._deferred_appends = 0
         leadership = self.raft.leadership
@@ -219,6 +261,11 @@ class Group:
         proposed = self.raft.change_members(change, self._host.now_ms())
         self._proposals.append((proposed, done))
         self._host.wake(self)
+        if self._committed_to is not None:
+            # The entry must be in the log before any that `propose_written` adds. `_write` reports a failure.
+            with contextlib.suppress(OSError):
+                self._log.write(None, self.raft.log.take_for_driver())
+            self._has_own_write = True
         return proposed
 
     def barrier(self, done: Done, term: int) -> None:
@@ -303,7 +350,8 @@ class Group:
             self.raft.outbox.output = output
             self.fail(error)
             return None
-        self._drop_stale()
+        if self._lingering:
+            self._drop_stale()
         current = (self.raft.leader, self.raft.term)
         if current != self._reported_leader:
             self._reported_leader = current
@@ -318,7 +366,8 @@ class Group:
 
     def _write(self, output: Output) -> None:
         self._unflushed_seq = output.seq
-        if output.truncate_from is not None or output.entries:
+        if self._has_own_write or output.truncate_from is not None or output.entries:
+            self._has_own_write = False
             if output.truncate_from is not None:
                 self._fail_proposals(Lost, output.truncate_from)
             self._log.write(output.truncate_from, output.entries)
@@ -446,6 +495,7 @@ class Group:
         if self.failure is not None:
             return
         self.failure = error
+        self.raft.is_alone = False
         self._host.replica_stopped(self, wake_peers=wake_peers)
         self._lose_lingering()
         self._fail_proposals(GroupFailed)

@@ -12,7 +12,6 @@ from storage.cleanup.log import CleanupLog
 from storage.cleanup.planner import JobLimits, plan_job
 from storage.cleanup.retention import roll_old_segments
 from storage.io.clock import Periodic, Scheduler
-from storage.segment.layout import LayoutChanged
 
 logger = logging.getLogger("sealog")
 
@@ -130,8 +129,7 @@ class Cleaner(Generic[Log]):
 
     def _published(self, log: Log, outcome: Outcome, error: Exception | None) -> None:
         if error is not None:
-            # If retention has deleted a segment during the job, nothing is wrong.
-            self._end(log, None if isinstance(error, LayoutChanged) else str(error), rest=True)
+            self._end(log, str(error), rest=True)
             return
         for one in outcome.segments:
             if one.is_new:

@@ -4,7 +4,7 @@ Invariants:
 
 - One flush round runs at a time. It covers everything written before it began, in all files, and completes only
   when all of them are durable. Later appends are covered by the next round.
-- Waiters are notified in order, after the owner has advanced its high watermarks.
+- Waiters are notified in order.
 - A failed flush is final: no further round starts, and all waiters get the error.
 
 A position ("lsn") counts bytes in the range's append order. The owner performs the I/O.
@@ -13,6 +13,7 @@ A position ("lsn") counts bytes in the range's append order. The owner performs 
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final, Literal, Protocol
 
@@ -46,9 +47,11 @@ class GroupFlusher:
         self._owner = owner
         self._linger_ms = linger_ms
         self._timer: Timer | None = None
+        self._due_ms: float | None = None
+        """When the oldest bytes that `linger` was called for, and that no round covers, have waited long enough."""
         self._state: State = "IDLE"
         self._error: Exception | None = None
-        self._waiters: list[tuple[int, Outcome]] = []
+        self._waiters: deque[tuple[int, Outcome]] = deque()
         self._wanted_lsn = lsn
         self._round_lsn = lsn
         self.written_lsn = lsn
@@ -68,15 +71,26 @@ class GroupFlusher:
     def wrote(self, lsn: int) -> None:
         """Record that everything up to `lsn` has been written."""
         self.written_lsn = lsn
-        if self._state != "IDLE" or lsn <= self.durable_lsn:
-            return
-        if self._wanted_lsn > self.durable_lsn or lsn - self.durable_lsn > self.lingering_bytes:
+        durable = self.durable_lsn
+        is_due = self._wanted_lsn > durable or lsn - durable > self.lingering_bytes
+        if is_due and self._state == "IDLE" and lsn > durable:
             self._start()
-        elif self._timer is None:
-            self._timer = self._scheduler.call_later(self._linger_ms, self._lingered)
+
+    def wrote_for_flush(self, lsn: int) -> None:
+        """Record that new bytes up to `lsn` have been written, and flush them without lingering."""
+        self.written_lsn = self._wanted_lsn = lsn
+        if self._state == "IDLE":
+            self._start()
+
+    def linger(self) -> None:
+        """Flush what has been written after the linger time, unless a round covers it by then."""
+        if self._due_ms is None and self.written_lsn > self._round_lsn:
+            self._due_ms = self._scheduler.monotonic_ms() + self._linger_ms
+            if self._timer is None:
+                self._timer = self._scheduler.call_later(self._linger_ms, self._lingered, self._due_ms)
 
     def when_durable(self, lsn: int, callback: Outcome) -> None:
-        """Call back, never synchronously, once `lsn` is durable or the flusher has stopped."""
+        """Call back, never synchronously, once `lsn` is durable or the flusher has stopped. Call it in lsn order."""
         if self._state == "STOPPED" or lsn <= self.durable_lsn:
             self._scheduler.call_soon(callback, None if lsn <= self.durable_lsn else self._error)
             return
@@ -90,15 +104,17 @@ class GroupFlusher:
         if self._state == "IDLE" and self.durable_lsn < lsn <= self.written_lsn:
             self._start()
 
-    def _lingered(self) -> None:
+    def _lingered(self, due_ms: float) -> None:
+        # A round does not cancel the timer, because setting a new one for each transaction would cost more.
         self._timer = None
-        self.request(self.written_lsn)
+        if self._due_ms is not None and self._due_ms > due_ms:
+            self._timer = self._scheduler.call_later(self._due_ms - due_ms, self._lingered, self._due_ms)
+        elif self._due_ms is not None:
+            self.request(self.written_lsn)
 
     def _start(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        self._change_state("FLUSHING")
+        self._state = "FLUSHING"
+        self._due_ms = None
         self._round_lsn = self.written_lsn
         self._owner.start_round()
 
@@ -108,15 +124,16 @@ class GroupFlusher:
         The owner updates its own state, runs the callbacks and calls `proceed`.
         """
         self.durable_lsn = self._round_lsn
-        reached = [callback for lsn, callback in self._waiters if lsn <= self.durable_lsn]
-        if reached:
-            self._waiters = [waiter for waiter in self._waiters if waiter[0] > self.durable_lsn]
+        reached = []
+        while self._waiters and self._waiters[0][0] <= self.durable_lsn:
+            reached.append(self._waiters.popleft()[1])
         return reached
 
     def proceed(self) -> None:
-        """After a round, start the next one immediately if it was requested, and otherwise linger."""
+        """After a round, start the next one if it is due."""
         self._change_state("IDLE")
-        self.wrote(self.written_lsn)
+        if self.written_lsn > self.durable_lsn:
+            self.wrote(self.written_lsn)
 
     def stop(self, error: Exception | None) -> list[Outcome]:
         """Stop flushing and return the remaining callbacks, which the owner must call with the error."""
@@ -126,7 +143,7 @@ class GroupFlusher:
             self._timer.cancel()
             self._timer = None
         waiting = [callback for _, callback in self._waiters]
-        self._waiters = []
+        self._waiters.clear()
         return waiting
 
 

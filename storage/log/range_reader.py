@@ -46,7 +46,7 @@ class RangeReader:
         self.on_damage()
 
     def check_readable(self) -> None:
-        """Raise KafkaError(KAFKA_STORAGE_ERROR) if the log is closed or deleted."""
+        """Raise KafkaError(KAFKA_STORAGE_ERROR) if the log is closed."""
 
     def read(
         self,

@@ -19,7 +19,7 @@ from msgspec.structs import astuple
 
 from storage.io.disk import ColdRead, Span
 from storage.log.partition import PartitionLog
-from storage.segment.format import ENTRY_AND_BATCH, ENTRY_HEADER_BYTES, ENTRY_MAGIC, CorruptLog
+from storage.segment.format import ENTRY_AND_BATCH, ENTRY_HEADER_BYTES, ENTRY_MAGIC, GUARDED_BYTES, CorruptLog
 from storage.segment.index import OffsetIndex
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT
@@ -146,7 +146,7 @@ def read(
 
 
 def expect(log: PartitionLog, offset: int, *, limit_offset: int, size_bytes: int) -> None:
-    """See `RangeLog.expect`."""
+    """See `RangeReader.expect`."""
     if not log.log_start_offset <= offset < limit_offset:
         return
     index = log.indexes[log.chain_position(offset)]
@@ -202,7 +202,7 @@ def walk(
             return
         segment = index.segment
         segment.load(index, cached_only=cached_only)
-        salt, guarded_bytes = segment.salt, segment.guarded_bytes
+        salt = segment.salt
         verify_below = 0
         if verify_old and segment.numbering is not None:
             verify_below = segment.end if segment.state == "SEALED" else segment.scanned_from
@@ -252,7 +252,7 @@ def walk(
                 start = at + ENTRY_HEADER_BYTES
                 end = start + length
                 if (
-                    crc != crc32c(data[at + 4 : at + guarded_bytes], salt ^ (position + at))
+                    crc != crc32c(data[at + 4 : at + GUARDED_BYTES], salt ^ (position + at))
                     or magic != ENTRY_MAGIC
                     or owner != partition
                     or end > available
@@ -282,7 +282,7 @@ def walk(
 
 
 def transactional_batches(log: PartitionLog, from_offset: int) -> Iterator[StoredBatchMeta]:
-    """See `RangeLog.transactional_batches`."""
+    """See `RangeReader.transactional_batches`."""
     start = max(from_offset, log.log_start_offset)
     for index in log.indexes[log.chain_position(start) :]:
         first, end = index.transactional
@@ -293,7 +293,7 @@ def transactional_batches(log: PartitionLog, from_offset: int) -> Iterator[Store
 
 
 def batch_at(log: PartitionLog, offset: int) -> StoredBatchMeta | None:
-    """See `RangeLog.batch_at`."""
+    """See `RangeReader.batch_at`."""
     if offset < 0:
         return None
     for batch in walk(log, offset, log.high_watermark, 0):

@@ -1,31 +1,30 @@
-"""The read-only phase of recovery, which classifies a topic's segment files as complete, torn or damaged.
+"""The parts of recovery that read one segment: its footer, its checkpoint, and the bytes after its valid entries.
 
-Segments form a graph with parents before children. A roll gives a segment one child, a split several, and a merge
-gives one child several parents. Segments without children are the *tails*. See docs/design.md, "Segment files".
+`storage.recovery.replica_recovery` walks the chain. See docs/design.md, "Segment files".
 
 Anything that a crash cannot explain raises CorruptLog with the file and position. Everything else is either loaded
 into the indexes, offsets and producer states, or marked for truncation.
 
 Truncation is safe because each entry records a durable watermark (`claim` in the code): how much of its file was
-durable when it was written, or 0 until all parents were. Invalid bytes below a later entry's watermark, or a gap
-before a child with a non-zero watermark, were once durable and are therefore damage. Invalid bytes above all
-watermarks are treated as a torn write.
+durable when it was written, or 0 until all parents were. Invalid bytes below a later entry's watermark, or before
+a child with a non-zero watermark, were once durable and are therefore damage. Invalid bytes above all watermarks are
+treated as a torn write.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-
-import msgpack
 
 from storage.io.disk import Disk
 from storage.log import checkpoint
-from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
+from storage.log.replicated import ancestry
+from storage.log.replicated.ancestry import Ancestor
+from storage.log.replicated.compacted_names import Names
 from storage.segment.cache import SegmentCache
-from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog
-from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo
+from storage.segment.format import ANCESTORS_NAME, HEADER_BLOCK_BYTES, CorruptLog
+from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import Scanner
 from storage.segment.segment_file import PartitionIndex, Segment
@@ -48,8 +47,6 @@ class RecoveryReport:
 
     cuts: list[Cut] = field(default_factory=list)
     orphans_removed: list[str] = field(default_factory=list)
-    sealed: list[int] = field(default_factory=list)
-    """The segments that recovery sealed. `on_sealed` is called for them too."""
     entries_scanned: int = 0
     bytes_scanned: int = 0
     checkpoints_used: int = 0
@@ -59,29 +56,25 @@ class RecoveryReport:
 class Found:
     """The result of scanning one segment."""
 
-    info: SegmentInfo
     segment: Segment
     entries: int = 0
     torn: Cut | None = None
     """Trailing bytes that are not valid entries."""
-    gap: Cut | None = None
-    """The first entry that leaves a gap in its partition's offsets, and everything after it."""
     ended: bool = False
     """Whether the file has an end mark, so that only the rest of its footer is missing."""
     claim: int = 0
     """The highest durable watermark found. A non-zero value proves that all earlier segments were durable."""
     own_claim: int = 0
     """The position up to which this file's entries or checkpoint show it to be durable."""
-    producers: bytes = b""
-    """The encoded producer snapshot at the end of an unsealed segment that has children."""
     transactions: checkpoint.Transactions | None = None
     """From the segment's checkpoint."""
 
 
 class ChainScan:
-    """A read-only scan of the adjacent ranges that cover the partitions of `identity`."""
+    """A read-only scan of the files of the range `identity`."""
 
-    producer_states: type[ProducerStates] = ProducerStates
+    before: tuple[Segment, ...] = ()
+    """The ancestor segments that still exist."""
     has_all_writes = False
     """No power cut or I/O error can have lost a write, so only a killed process can have left an invalid tail."""
 
@@ -101,7 +94,6 @@ class ChainScan:
         self.topic_id = identity.topic_id
         self.first = identity.first
         self.last = identity.last
-        self.term = identity.term
         self.config = config
         self.cache = cache
         self.now_ms = now_ms
@@ -109,72 +101,104 @@ class ChainScan:
         self.report = RecoveryReport()
         self.budget = ProducerBudget(config.max_producers, config.producer_idle_ms)
         self.partitions = [
-            PartitionLog(partition, 0, self.producer_states(self.budget))
+            PartitionLog(partition, 0, ProducerStates(self.budget))
             for partition in range(self.first, self.last + 1)
         ]
         self.known: set[int] = set()
         """The partitions whose next offset is known, and must be matched by their next entry."""
         self.found: list[Found] = []
-        self.continued: set[int] = set()
-        """Segments that have children."""
         self.snapshots: dict[int, Segment] = {}
         """For each partition, the sealed segment whose producer snapshot must be loaded before the next scan."""
 
     def close(self) -> None:
-        for found in self.found:
-            found.segment.close()
+        for segment in self.segments:
+            segment.close()
 
-    # Scanning.
+    @property
+    def segments(self) -> list[Segment]:
+        """The ancestors and the range's own segments, in log order."""
+        return [*self.before, *(found.segment for found in self.found)]
 
-    def look(self, infos: Sequence[SegmentInfo]) -> None:
-        """Scan these segments, which must be ordered parents first. Raises CorruptLog or OSError."""
-        listed = {info.segment_id for info in infos}
-        self.continued = {parent for info in infos for parent in info.parents}
-        for info in infos:
-            segment = Segment.open(
-                self.disk,
-                self.directory,
-                info.segment_id,
-                self.cache,
-                readonly=self.readonly,
-                generation=info.generation,
-            )
-            found = Found(info, segment)
-            self.found.append(found)
-            self._check_identity(info, segment)
-            self._start(info, bool(listed & set(info.parents)))
-            if segment.state == "SEALED":
-                self._take_footer(found)
-            else:
-                self._scan(found)
-            self._check_ends(found)
-            if not self.is_tail(found) and segment.state != "SEALED":
-                self._prepare_footer(found)
-        self._judge()
+    # Ancestors.
 
-    def is_tail(self, found: Found) -> bool:
-        """Return whether the segment has no children, and so is the active segment of a range."""
-        return found.segment.segment_id not in self.continued
+    def read_ancestry(self, names: Names) -> None:
+        """Read `ancestors` and apply the compaction state `names`. Raises CorruptLog or OSError."""
+        self.ancestry = ancestry.read(self.disk, self.directory).now(names)
+        self.ancestor_ids = self.ancestry.ids
 
-    def _check_identity(self, info: SegmentInfo, segment: Segment) -> None:
+    def take_ancestors(self) -> None:
+        """Open the ancestors and load their footers.
+
+        Call this only if the range's own log still starts at entry 1. Otherwise the ancestors are below the log
+        starts.
+        """
+        path = f"{self.directory}/{ANCESTORS_NAME}"
+        files: dict[Ancestor, Segment] = {}
+        for one in filter(self._is_there, self.ancestry.segments):
+            files[one] = self._opened(one)
+            self.before = (*self.before, files[one])
+        # Segments that compaction merged into another file may still exist, and must be ignored.
+        parts = {
+            (number, one.spans)
+            for one, segment in files.items()
+            for number in segment.header.ids
+            if number != one.segment_id
+        }
+        counted: list[Ancestor] = []
+        for one in self.ancestry.segments:
+            segment = files.get(one)
+            if (one.segment_id, one.spans) in parts:
+                if segment is not None:
+                    segment.close()
+                continue
+            if segment is None:
+                if counted:
+                    raise CorruptLog(path, 0, f"{one.name} is absent, and {counted[-1].name} is not")
+                continue
+            counted.append(one)
+            self._take_ancestor(segment)
+        self.ancestry = self.ancestry.with_segments(counted)
+        self.before = tuple(files[one] for one in counted)
+        for log in self.partitions:
+            end = self.ancestry.ends.get(log.partition, 0)
+            if log.partition in self.known and log.end_offset != end:
+                raise CorruptLog(
+                    path, 0, f"partition {log.partition} ends at offset {log.end_offset}, not at {end}"
+                )
+
+    def _is_there(self, one: Ancestor) -> bool:
+        return self.disk.exists(f"{self.directory}/{one.name}" if self.directory else one.name)
+
+    def _opened(self, one: Ancestor) -> Segment:
+        """Open an ancestor, restricted to this range's partitions. Raises CorruptLog or OSError."""
+        segment = Segment.open(
+            self.disk,
+            self.directory,
+            one.segment_id,
+            self.cache,
+            readonly=True,
+            generation=one.generation,
+            is_ancestor=True,
+        )
+        if segment.state != "SEALED" or segment.header.topic_id != self.topic_id:
+            segment.close()
+            raise CorruptLog(segment.path, 0, "the file is not a sealed segment of this topic")
+        ancestry.keep_partitions(segment, one.spans)
+        return segment
+
+    def _take_ancestor(self, segment: Segment) -> None:
+        for partition, index in sorted(segment.indexes.items()):
+            self.snapshots[partition] = segment
+            self._take_index(segment, partition, index)
+
+    # The range's own segments.
+
+    def _check_identity(self, segment: Segment) -> None:
         header = segment.header
         if header.topic_id != self.topic_id:
             raise CorruptLog(segment.path, 0, f"the file belongs to topic {header.topic_id}")
-        if (header.first, header.last) != (info.first, info.last):
+        if (header.first, header.last) != (self.first, self.last):
             raise CorruptLog(segment.path, 0, f"the file holds partitions {header.first}..{header.last}")
-        if header.term > self.term:
-            raise CorruptLog(segment.path, 0, f"the file is of term {header.term}, later than {self.term}")
-
-    def _start(self, info: SegmentInfo, has_parents: bool) -> None:
-        """Set the start offsets for a segment whose parents are not in the layout."""
-        if has_parents:
-            return
-        for partition in range(max(info.first, self.first), min(info.last, self.last) + 1):
-            if partition in self.known:
-                continue
-            if info.start_offsets is None and info.parents:
-                continue
-            self._know(partition, (info.start_offsets or {}).get(partition, 0))
 
     def _know(self, partition: int, offset: int) -> None:
         log = self.partitions[partition - self.first]
@@ -187,8 +211,6 @@ class ChainScan:
         for partition in range(segment.header.first, segment.header.last + 1):
             self.snapshots[partition] = segment
         for partition, index in sorted(segment.indexes.items()):
-            if not self.first <= partition <= self.last:
-                continue
             self._take_index(segment, partition, index)
 
     def _take_index(self, segment: Segment, partition: int, index: PartitionIndex) -> None:
@@ -209,70 +231,6 @@ class ChainScan:
             # A rewrite dropped these offsets, which it does only below the log start.
             log.log_start_offset = index.end_offset
         log.end_offset = index.end_offset
-
-    def _scan(self, found: Found) -> None:
-        segment = found.segment
-        file = segment.file()
-        limit = file.size()
-        self._restore_producers()
-        position = self._take_checkpoint(found, limit)
-        scanner = Scanner(file, segment.header, position, limit)
-        run_bytes = self.config.run_bytes
-        for entry in scanner:
-            found.claim = max(found.claim, entry.durable)
-            found.entries += 1
-            if found.gap is not None:
-                continue
-            partition, header = entry.partition, entry.header
-            if not segment.header.first <= partition <= segment.header.last:
-                raise CorruptLog(
-                    segment.path, entry.position, f"an entry of partition {partition} in this range"
-                )
-            if entry.term > self.term:
-                raise CorruptLog(
-                    segment.path, entry.position, f"an entry of term {entry.term}, later than {self.term}"
-                )
-            if not self.first <= partition <= self.last:
-                continue
-            log = self.partitions[partition - self.first]
-            if partition not in self.known:
-                self._know(partition, header.base_offset)
-            if header.base_offset < log.end_offset:
-                raise CorruptLog(
-                    segment.path,
-                    entry.position,
-                    f"partition {partition} goes back from offset {log.end_offset} to {header.base_offset}",
-                )
-            if header.base_offset > log.end_offset:
-                reason = (
-                    f"partition {partition} continues at offset {header.base_offset}, not {log.end_offset}"
-                )
-                found.gap = Cut(
-                    segment.path, entry.position, limit - entry.position, found.entries - 1, reason
-                )
-                continue
-            index = segment.index_of(partition, header.base_offset)
-            if not index.runs:
-                log.add_index(index)
-            size = entry.end - entry.position
-            end_offset = header.last_offset + 1
-            if index.add(
-                header.base_offset,
-                end_offset,
-                entry.position,
-                size,
-                entry.term,
-                header.max_timestamp,
-                run_bytes,
-            ):
-                segment.runs += 1
-            if entry.txn_seq:
-                index.mark_transactional(header.base_offset, end_offset)
-            segment.entries += 1
-            log.end_offset = end_offset
-            if header.producer_id >= 0:
-                log.producers.update(header, header.base_offset, self.now_ms)
-        self._take_rest(found, scanner, position)
 
     def _take_rest(self, found: Found, scanner: Scanner, position: int) -> None:
         """Analyze the bytes after the valid entries. `position` is where the scan began."""
@@ -295,7 +253,7 @@ class ChainScan:
             )
         if rest.dropped and not rest.ended:
             found.torn = Cut(segment.path, rest.position, rest.dropped, found.entries, rest.reason)
-        segment.end = found.gap.position if found.gap is not None else rest.position
+        segment.end = rest.position
 
     def _take_checkpoint(self, found: Found, limit: int) -> int:
         """Load the segment's checkpoint, if it has one, and return the position at which to start scanning."""
@@ -311,8 +269,6 @@ class ChainScan:
             partition = index.partition
             segment.indexes[partition] = index
             segment.runs += index.runs
-            if not self.first <= partition <= self.last:
-                continue
             if partition not in self.known:
                 self._know(partition, index.start_offset)
             log = self.partitions[partition - self.first]
@@ -326,7 +282,7 @@ class ChainScan:
                 )
             log.add_index(index)
             log.end_offset = index.end_offset
-        for log in self._partitions_of(segment):
+        for log in self.partitions:
             log.producers.clear()
         self._restore(known.producers)
         if known.numbering is not None:
@@ -351,64 +307,14 @@ class ChainScan:
             if self.first <= partition <= self.last:
                 self.partitions[partition - self.first].producers.restore(states)
 
-    def _partitions_of(self, segment: Segment) -> list[PartitionLog]:
-        """Return the scanned partitions that the segment can contain."""
-        first = max(segment.header.first, self.first)
-        return self.partitions[first - self.first : segment.header.last + 1 - self.first]
-
-    def _prepare_footer(self, found: Found) -> None:
-        segment = found.segment
-        partitions = self._partitions_of(segment)
-        for log in partitions:
-            if log.end_offset:
-                segment.index_of(log.partition, log.end_offset)
-        found.producers = msgpack.packb(producers_snapshot(partitions))
-
-    def _check_ends(self, found: Found) -> None:
-        for partition, expected in (found.info.end_offsets or {}).items():
-            if not self.first <= partition <= self.last:
-                continue
-            actual = self.partitions[partition - self.first].end_offset
-            if actual != expected:
-                raise CorruptLog(
-                    found.segment.path,
-                    found.segment.end,
-                    f"partition {partition} ends at offset {actual}, the layout says {expected}",
-                )
-
     def _judge(self) -> None:
-        """Raise CorruptLog for any torn tail or gap that a crash cannot explain."""
-        by_id = {found.info.segment_id: found for found in self.found}
-        # Only unsealed ancestors can have lost a tail, and there are few of them.
-        unsealed: dict[int, dict[int, Found]] = {}
+        """Raise CorruptLog for a torn tail in a segment that a later one proves to have been durable."""
+        torn: Cut | None = None
         for found in self.found:
-            parents = [by_id[parent] for parent in found.info.parents if parent in by_id]
-            known: dict[int, Found] = {}
-            for parent in parents:
-                known |= unsealed[parent.info.segment_id]
-                if parent.segment.state != "SEALED":
-                    known[parent.info.segment_id] = parent
-            unsealed[found.info.segment_id] = known
-            earlier = list(known.values())
-            gap = found.gap
-            if gap is not None and all(before.ended for before in earlier):
+            if torn is not None and found.claim:
                 raise CorruptLog(
-                    gap.path, gap.position, f"{gap.reason}, though all earlier segments are complete"
+                    torn.path,
+                    torn.position,
+                    f"{torn.reason}, but {found.segment.path} was written to after this was durable",
                 )
-            if not found.claim:
-                continue
-            # This file was written to after its parents were known to be durable.
-            for before in earlier:
-                if before.torn is not None:
-                    raise CorruptLog(
-                        before.torn.path,
-                        before.torn.position,
-                        f"{before.torn.reason}, but {found.segment.path} was written to after this was durable",
-                    )
-            if gap is not None:
-                before = parents[-1]
-                raise CorruptLog(
-                    before.segment.path,
-                    before.segment.end,
-                    f"entries are missing here: in {gap.path}, written to after they were durable, {gap.reason}",
-                )
+            torn = torn or found.torn

@@ -9,10 +9,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Container, Iterator
 from dataclasses import dataclass
-from typing import Final, Literal, NamedTuple
+from typing import Literal
 
 from storage.io.disk import Disk
-from storage.recovery.chain_scan import ChainScan
 from storage.recovery.check_replica import Judged, a_numbered_header, ancestor_ids, judge
 from storage.recovery.check_sidecar import SidecarCheck
 from storage.segment.cache import SegmentCache
@@ -22,16 +21,12 @@ from storage.segment.format import (
     SIDECAR_SUFFIX,
     CorruptLog,
     parse_name,
-    segment_name,
     sidecar_path,
 )
-from storage.segment.layout import LogConfig, RangeIdentity, SegmentInfo, tails
 from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import PartitionIndex, Segment
 
 Status = Literal["ok", "torn tail", "unfinished footer", "left over", "corrupt"]
-
-ANY_TERM: Final = (1 << 32) - 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,12 +70,6 @@ def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
         header = a_numbered_header(disk, folder)
         if header is not None:
             found = _judged(found, judge(disk, folder, header))
-        elif found and all(finding.status != "corrupt" for finding in found):
-            chain = _check_chain(disk, folder, names)
-            if chain is not None:
-                found = [
-                    finding if finding.path != chain.path else _worse(finding, chain) for finding in found
-                ]
         findings += found + sidecars
     return findings
 
@@ -263,82 +252,10 @@ def _compare_indexes(segment: Segment, rebuilt: dict[int, PartitionIndex]) -> No
         raise CorruptLog(segment.path, segment.end, f"partition {partition} is missing in the footer")
 
 
-class _Span(NamedTuple):
-    """The generation of a sealed segment and its (start, end) offsets per partition."""
-
-    generation: int
-    offsets: dict[int, tuple[int, int]]
-
-    def covers(self, other: _Span) -> bool:
-        """Return whether this segment is a compacted file that covers all offsets of `other`."""
-        if not self.generation or not any(start < end for start, end in other.offsets.values()):
-            return False
-        return all(
-            partition in self.offsets
-            and self.offsets[partition][0] <= start
-            and end <= self.offsets[partition][1]
-            for partition, (start, end) in other.offsets.items()
-        )
-
-
-def _check_chain(disk: Disk, folder: str, names: list[str]) -> CorruptLog | None:
-    """Validate a directory's chain as startup would, ordering segments by id and taking parents from the headers."""
-    # After a crash during compaction a segment can have two files. Either one holds all live data.
-    latest = {parsed.segment_id: parsed for name in names if (parsed := parse_name(name)) is not None}
-    infos: list[SegmentInfo] = []
-    spans: list[_Span] = []
-    for parsed in sorted(latest.values()):
-        segment = Segment.open(
-            disk, folder, parsed.segment_id, SegmentCache(), readonly=True, generation=parsed.generation
-        )
-        header = segment.header
-        state: Literal["ACTIVE", "SEALED"] = "SEALED" if segment.state == "SEALED" else "ACTIVE"
-        segment.close()
-        spans.append(
-            _Span(
-                header.generation,
-                {one.partition: (one.start_offset, one.end_offset) for one in segment.indexes.values()},
-            )
-        )
-        # Only the layout knows where a chain starts, so trust the first offsets found.
-        parents = header.parents or (-1,)
-        infos.append(
-            SegmentInfo(
-                parsed.segment_id, header.first, header.last, state, parents, generation=parsed.generation
-            )
-        )
-    # A crash while merging segments can also leave originals that the merged file covers.
-    infos = [
-        info
-        for info, span in zip(infos, spans, strict=True)
-        if info.state == "ACTIVE" or not any(other is not span and other.covers(span) for other in spans)
-    ]
-    ends = tails(infos)
-    for end in ends:
-        if end.state == "SEALED":
-            path = f"{folder}/{segment_name(end.segment_id)}" if folder else segment_name(end.segment_id)
-            return CorruptLog(path, 0, "the segment is sealed, but the file that continues it is absent")
-    identity = RangeIdentity(folder, header.topic_id, ends[0].first, ends[-1].last, ANY_TERM)
-    scan = ChainScan(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
-    try:
-        scan.look(infos)
-    except CorruptLog as error:
-        return error
-    finally:
-        scan.close()
-    for found in scan.found:
-        if found.gap is not None:
-            return CorruptLog(found.gap.path, found.gap.position, GAP + found.gap.reason)
-    return None
-
-
-GAP: Final = "startup will truncate the file here: "
-
-
 def _worse(finding: Finding, chain: CorruptLog) -> Finding:
     return Finding(
         finding.path,
-        "torn tail" if chain.reason.startswith(GAP) else "corrupt",
+        "corrupt",
         chain.position,
         chain.reason,
         finding.entries,

@@ -85,7 +85,7 @@ def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
         return Judged({}, error)
     finally:
         scan.close()
-    segments = [*(found.segment for found in scan.found), *scan.before]
+    segments = scan.segments
     reached = {(segment.segment_id, segment.generation) for segment in segments}
     ids = {segment.segment_id for segment in segments}
     parts = {number for segment in segments for number in segment.header.ids}

@@ -1,6 +1,6 @@
 """Opens a replicated range from its directory, determining its Raft log and how much is known to be committed.
 
-Recovery follows the roll entries and not the layout, because the log may be ahead of the committed layout.
+Recovery starts at the oldest segment and follows the roll entries.
 
 Invariants:
 
@@ -18,24 +18,20 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from typing import Final
 
-import msgpack
-
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
+from storage.log.replicated.chain_writer import Recovered, make_child
 from storage.log.replicated.compacted_names import generation_of, read_names
 from storage.log.replicated.entry_reader import read_entries
 from storage.log.replicated.install_snapshot import take_over
-from storage.log.replicated.numbered_chain import make_child
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.transactions import RangeTransactions
-from storage.recovery.ancestry_recovery import AncestryRecovery
-from storage.recovery.chain_scan import Found, RecoveryReport
-from storage.recovery.range_recovery import apply_log_starts, check_durable_ends, flush_first
+from storage.recovery.chain_scan import ChainScan, Found, RecoveryReport
+from storage.recovery.repair import repair
 from storage.segment.cache import SegmentCache
-from storage.segment.files import remove_orphans
+from storage.segment.files import flush_first
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
@@ -46,24 +42,25 @@ from storage.segment.format import (
     CorruptLog,
     HeaderBlock,
     Numbered,
+    UnknownFormat,
     decode_header_block,
     parse_name,
     segment_name,
 )
-from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity, SegmentInfo
-from storage.segment.numbering import NORMAL, Entry
+from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
 from storage.segment.payloads import BadPayload, Roll, decode, decode_transaction_entry
-from storage.segment.producers import ProducerBudget, RevocableProducerStates
+from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
 ANY_TERM: Final = (1 << 32) - 1
 
 
-class ReplicaRecovery(AncestryRecovery):
-    """Scans a replica's segment chain and then repairs it."""
+class ReplicaRecovery(ChainScan):
+    """Scans a replica's segment chain."""
 
-    producer_states = RevocableProducerStates
+    durable_ends: Mapping[int, int] = {}
+    """For each segment id, the file position up to which the owner knows it to be durable."""
     commit_index = 0
     """The last index known to be committed, because it is in a sealed segment or covered by a checkpoint."""
 
@@ -91,25 +88,19 @@ class ReplicaRecovery(AncestryRecovery):
         else:
             self.ancestry = self.ancestry.with_segments(())
         next_id: int | None = oldest.segment_id
-        parents = oldest.parents
+        if not oldest.parents:
+            # Otherwise retention has dropped the start of the log, and the first offsets in the files are trusted.
+            for partition in sorted(set(range(self.first, self.last + 1)) - self.known):
+                self._know(partition, (start_offsets or {}).get(partition, 0))
+        for log in self.partitions:
+            log.high_watermark = log.end_offset
         while next_id is not None:
-            segment = self._open(next_id, readonly=self.readonly)
-            sealed = segment.state == "SEALED"
-            info = SegmentInfo(
-                next_id, self.first, self.last, "ACTIVE", parents, None if parents else start_offsets
-            )
-            found = Found(info, segment)
-            self._follows(segment)
+            found = Found(self._open(next_id, readonly=self.readonly))
             self.found.append(found)
-            self._check_identity(info, segment)
-            self._start(info, len(self.found) > 1)
-            if len(self.found) == 1:
-                for log in self.partitions:
-                    log.high_watermark = log.end_offset
-            parents = (next_id,)
-            next_id = self._take_sealed(found, headers) if sealed else self._scan_numbered(found, headers)
-            if next_id is not None:
-                self.continued.add(segment.segment_id)
+            self._check_continues()
+            self._check_identity(found.segment)
+            is_sealed = found.segment.state == "SEALED"
+            next_id = self._take_sealed(found, headers) if is_sealed else self._scan_numbered(found, headers)
         self._link()
         self._find_end()
         self._check_left_over(headers)
@@ -118,7 +109,7 @@ class ReplicaRecovery(AncestryRecovery):
 
     # fault point: recovery.load-aborted
     def _load_aborted(self) -> None:
-        for segment in (*self.before, *(found.segment for found in self.found)):
+        for segment in self.segments:
             for partition, producer_id, first, last in segment.aborted_ranges():
                 log = self.partitions[partition - self.first]
                 if last >= log.log_start_offset:
@@ -140,10 +131,6 @@ class ReplicaRecovery(AncestryRecovery):
             if found.segment.state != "SEALED":
                 found.segment.change_state("FULL")
                 self.rolls[found.segment.segment_id].segments = (found.segment, after.segment)
-        sealed = [found for found in self.found if found.segment.state == "SEALED"]
-        for found in sealed[:-1]:
-            # Only the newest footer can be unflushed, if the process was killed just after writing it.
-            found.info = dataclasses.replace(found.info, state="SEALED")
 
     def _check_left_over(self, headers: Mapping[int, HeaderBlock]) -> None:
         """Check that unreachable files hold nothing committed. They must come from lost or truncated rolls."""
@@ -181,6 +168,8 @@ class ReplicaRecovery(AncestryRecovery):
                 header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
                 if header.numbered is not None:
                     headers[header.segment_id] = header
+            except UnknownFormat:
+                raise
             except CorruptLog as error:
                 self.unreadable[parsed.segment_id] = error
             finally:
@@ -201,10 +190,10 @@ class ReplicaRecovery(AncestryRecovery):
             raise CorruptLog(segment.path, 0, "this compacted segment has no footer")
         return segment
 
-    def _follows(self, segment: Segment) -> None:
-        if not self.found:
+    def _check_continues(self) -> None:
+        if len(self.found) < 2:
             return
-        before = self.found[-1].segment
+        before, segment = self.found[-2].segment, self.found[-1].segment
         assert before.numbering is not None
         numbered = segment.header.numbered
         if (
@@ -268,7 +257,9 @@ class ReplicaRecovery(AncestryRecovery):
             if child is not None:
                 raise CorruptLog(segment.path, entry.position, "an entry follows the roll that ends the file")
             record = self._record(segment, entry)
-            record.index = numbering.add(entry.position, entry.term)
+            record.index = numbering.last_index + 1
+            numbering.add(record.index, entry.position, entry.term)
+            segment.entries += 1
             timestamp = entry.header.max_timestamp if isinstance(entry, ScannedEntry) else 0
             record.into_index(segment, entry.position, entry.term, timestamp, self.config.run_bytes)
             self.uncommitted.append(record)
@@ -281,12 +272,11 @@ class ReplicaRecovery(AncestryRecovery):
         return child
 
     def _record(self, segment: Segment, entry: ScannedEntry | ControlEntry) -> Uncommitted:
-        size = ENTRY_HEADER_BYTES + entry.size
         if isinstance(entry, ControlEntry):
-            record = Uncommitted(None, 0, 0, size)
+            record = Uncommitted(None, 0, 0, ENTRY_HEADER_BYTES + entry.size)
             if entry.flag == TRANSACTION_FLAG:
                 try:
-                    record.take_effect(decode_transaction_entry(entry.payload), self.partitions)
+                    record.closing = decode_transaction_entry(entry.payload)
                 except BadPayload as error:
                     raise CorruptLog(segment.path, entry.position, str(error)) from error
             return record
@@ -303,14 +293,7 @@ class ReplicaRecovery(AncestryRecovery):
                 entry.position,
                 f"partition {partition} continues at offset {header.base_offset}, not {log.end_offset}",
             )
-        record = Uncommitted(log, header.base_offset, header.last_offset + 1, size)
-        if header.producer_id >= 0:
-            record.has_producer = True
-            log.producers.update(header, header.base_offset, self.now_ms)
-        if entry.txn_seq:
-            record.transaction = (header.producer_id, header.producer_epoch, entry.txn_seq)
-        log.end_offset = record.end_offset
-        return record
+        return Uncommitted.of_batch(log, header, entry.txn_seq, 0, self.now_ms)
 
     def _roll(
         self, found: Found, entry: ControlEntry, record: Uncommitted, headers: Mapping[int, HeaderBlock]
@@ -322,10 +305,7 @@ class ReplicaRecovery(AncestryRecovery):
             raise CorruptLog(segment.path, entry.position, str(error)) from error
         if not isinstance(roll, Roll):
             raise CorruptLog(segment.path, entry.position, "a roll that names no segment")
-        ends = {log.partition: log.end_offset for log in self.partitions if log.end_offset}
-        record.roll = self.rolls[segment.segment_id] = Rolled(
-            ends, msgpack.packb(producers_snapshot(self.partitions))
-        )
+        record.roll = self.rolls[segment.segment_id] = Rolled(self.partitions)
         if roll.child_id not in headers:
             if self.readonly:
                 return None
@@ -339,21 +319,28 @@ class ReplicaRecovery(AncestryRecovery):
             raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
         if self.disk.exists(path):
             self.disk.remove(path)
-        at = Entry(entry.term, record.index, NORMAL, entry.payload)
-        child = make_child(self.disk, self.identity, segment, roll, at, self.config, self.cache)
+        child = make_child(
+            self.disk, self.identity, segment, roll, record.index, entry.term, self.config, self.cache
+        )
         child.file().flush()
         self.disk.flush_dir(self.directory)
         child.close()
 
-    def repair(self) -> None:
-        """Truncate, flush and remove orphan files. Nothing is sealed, because that requires a committed roll."""
-        for found in self.found:
-            self._cut(found)
-        segments = (*self.before, *(found.segment for found in self.found))
-        listed = {(segment.segment_id, segment.generation) for segment in segments}
-        unsealed = {found.segment.segment_id for found in self.found if found.segment.state != "SEALED"}
-        self.report.orphans_removed = remove_orphans(self.disk, self.directory, listed, unsealed)
-        self.disk.flush_dir(self.directory)
+    def apply_log_starts(self, log_start_offsets: Mapping[int, int]) -> None:
+        """Apply the stored log start offsets. Raises CorruptLog if one is beyond its partition's end."""
+        for partition, offset in log_start_offsets.items():
+            if not self.first <= partition <= self.last:
+                continue
+            log = self.partitions[partition - self.first]
+            if partition not in self.known:
+                # Retention has dropped all of the partition's data.
+                log.end_offset = log.high_watermark = offset
+            if offset > log.end_offset:
+                path = self.found[-1].segment.path
+                raise CorruptLog(
+                    path, 0, f"partition {partition} ends at {log.end_offset}, its log start is {offset}"
+                )
+            log.log_start_offset = max(log.log_start_offset, offset)
 
 
 def open_replica(
@@ -378,8 +365,8 @@ def open_replica(
 
     Args:
         start_offsets: The initial offsets of a range that did not start at 0.
-        log_start_offsets: See `open_ranges`.
-        durable_ends: See `open_ranges`.
+        log_start_offsets: The log start offsets that the owner has stored, by partition.
+        durable_ends: For each segment id, the file position known to be durable.
         has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
             damage, unless a killed process can have left it.
 
@@ -396,23 +383,16 @@ def open_replica(
         opening.durable_ends = durable_ends or {}
         opening.has_all_writes = has_all_writes
         opening.scan_chain(start_offsets)
-        check_durable_ends(opening)
-        opening.repair()
-        apply_log_starts(opening, log_start_offsets or {})
+        repair(opening, opening.durable_ends)
+        opening.apply_log_starts(log_start_offsets or {})
     except BaseException:
         opening.close()
         raise
-    segments = [*opening.before, *(found.segment for found in opening.found)]
+    segments = opening.segments
     rolled = [
         opening.rolls[segment.segment_id] for segment in segments if segment.segment_id in opening.rolls
     ]
-    log = RangeReplica(
-        disk,
-        scheduler,
-        dataclasses.replace(identity, term=0),
-        hooks,
-        config,
-        cache,
+    recovered = Recovered(
         segments,
         opening.partitions,
         opening.commit_index,
@@ -421,6 +401,9 @@ def open_replica(
         opening.ancestry,
         opening.retired_at,
         opening.transactions,
+    )
+    log = RangeReplica(
+        disk, scheduler, dataclasses.replace(identity, term=0), hooks, config, cache, recovered
     )
     log.names = opening.names
     return log, opening.report
@@ -461,7 +444,7 @@ def create_replica(
     segment.durable_end = segment.end
     budget = ProducerBudget(config.max_producers, config.producer_idle_ms)
     partitions = [
-        PartitionLog(partition, (start_offsets or {}).get(partition, 0), RevocableProducerStates(budget))
+        PartitionLog(partition, (start_offsets or {}).get(partition, 0), ProducerStates(budget))
         for partition in range(first, last + 1)
     ]
 
@@ -469,10 +452,10 @@ def create_replica(
         if error is not None:
             done(None, error)
             return
-        log = RangeReplica(disk, scheduler, identity, hooks, config, cache, [segment], partitions, 0, (), ())
+        log = RangeReplica(disk, scheduler, identity, hooks, config, cache, Recovered([segment], partitions))
         done(log, None)
 
-    flush_first(disk, directory, segment, flushed)
+    flush_first(disk, segment, directory, flushed)
 
 
 def _first_index(header: HeaderBlock) -> int:

@@ -6,6 +6,7 @@ sealog did not create are never removed.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterable
 
 from storage.io.disk import Disk
@@ -21,6 +22,7 @@ from storage.segment.format import (
     parse_name,
     sidecar_path,
 )
+from storage.segment.segment_file import Segment
 
 _DIRECTORY_FILES = tuple(
     name + suffix
@@ -50,6 +52,28 @@ def start_dir_chain(disk: Disk, directory: str, done: Callable[[OSError | None],
     return len(paths)
 
 
+def flush_first(disk: Disk, segment: Segment, directory: str, done: Callable[[OSError | None], None]) -> None:
+    """Flush a new range's first segment and its directory chain, then call `done`. A failure removes the segment."""
+    errors: list[OSError] = []
+    awaited = 1 + len(ancestors(directory))
+
+    def flushed(error: OSError | None) -> None:
+        nonlocal awaited
+        awaited -= 1
+        if error is not None:
+            errors.append(error)
+        if awaited:
+            return
+        if errors:
+            segment.close()
+            with contextlib.suppress(OSError):
+                delete_files(disk, directory)
+        done(errors[0] if errors else None)
+
+    disk.start_flush(segment.file(), flushed)
+    start_dir_chain(disk, directory, flushed)
+
+
 def files_of(disk: Disk, segment_path: str) -> list[str]:
     """Return the paths to remove with a sealed segment, in order: its sidecar if it has one, then the segment."""
     sidecar = sidecar_path(segment_path)
@@ -59,7 +83,7 @@ def files_of(disk: Disk, segment_path: str) -> list[str]:
 def remove_orphans(
     disk: Disk, directory: str, kept: Iterable[tuple[int, int]], checkpointed: Iterable[int]
 ) -> list[str]:
-    """Durably remove temporary files and files that the layout does not refer to, and return their names.
+    """Durably remove temporary files and the files of other segments than `kept`, and return their names.
 
     Args:
         kept: The (segment id, generation) of the segments and sidecars to keep.
@@ -86,15 +110,13 @@ def remove_orphans(
     return removed
 
 
-def delete_files(disk: Disk, directory: str, segment_id: int | None = None) -> None:
-    """Durably remove the files of one segment, or of all segments, and the directory if it is then empty.
+def delete_files(disk: Disk, directory: str) -> None:
+    """Durably remove a range's files, and the directory if it is then empty.
 
     Raises OSError.
     """
     for name in disk.list(directory):
-        parsed = parse_name(name)
-        ours = parsed is not None and segment_id in (None, parsed.segment_id)
-        if ours or (segment_id is None and name in _DIRECTORY_FILES):
+        if parse_name(name) is not None or name in _DIRECTORY_FILES:
             disk.remove(f"{directory}/{name}")
     if not disk.exists(directory):
         return

@@ -28,11 +28,6 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 FORMAT_VERSION: Final = 2
-FIRST_VERSION: Final = 1
-"""The legacy format, whose entry CRC covers only the part of a batch that the batch's own CRC does not.
-
-Such files are still read and appended to, but never created.
-"""
 _FRAME_VERSION: Final = 1
 """The version of trailers and checkpoints. Both are tied to a segment, whose version determines their content."""
 HEADER_BLOCK_BYTES: Final = 4096
@@ -44,7 +39,7 @@ The fields that readers act on (attributes, producer, sequence) are thus verifie
 CRC, which covers all but the first 21 bytes, is verified when a file is scanned, and by clients.
 """
 GUARDED_BYTES: Final = ENTRY_HEADER_BYTES + BATCH_PREFIX_BYTES
-_GUARDED_BYTES_OF: Final = {FIRST_VERSION: ENTRY_HEADER_BYTES + 21, FORMAT_VERSION: GUARDED_BYTES}
+"""The size of the entry prefix that the entry's CRC protects, including the CRC itself."""
 TRAILER_BYTES: Final = 64
 END_FLAG: Final = 1
 NOOP_FLAG: Final = 2
@@ -142,7 +137,6 @@ class HeaderBlock(NamedTuple):
     salt: int
     numbered: Numbered | None = None
     """None if the range is not replicated. In a compacted file, only the last entry has a known Raft index."""
-    version: int = FORMAT_VERSION
     first_covered_id: int = 0
     """For a replicated range: the first id of the segments that compaction merged into this file, or 0."""
 
@@ -150,11 +144,6 @@ class HeaderBlock(NamedTuple):
     def ids(self) -> range:
         """The ids of the segments whose data this file holds."""
         return range(self.first_covered_id or self.segment_id, self.segment_id + 1)
-
-    @property
-    def guarded_bytes(self) -> int:
-        """The size of the entry prefix that the entry's CRC protects, including the CRC itself."""
-        return _GUARDED_BYTES_OF[self.version]
 
 
 def segment_name(segment_id: int, generation: int = 0) -> str:
@@ -248,7 +237,7 @@ def decode_header_block(block: bytes, path: str) -> HeaderBlock:
     if crc32c(memoryview(block)[: HEADER_BLOCK_BYTES - 4]) != salt:
         raise CorruptLog(path, 0, "the header block is damaged")
     (version,) = struct.unpack_from(">H", block, 8)
-    if version not in _GUARDED_BYTES_OF:
+    if version != FORMAT_VERSION:
         raise UnknownFormat(
             path, 0, f"format version {version} is unknown, this program reads {FORMAT_VERSION}"
         )
@@ -258,11 +247,11 @@ def decode_header_block(block: bytes, path: str) -> HeaderBlock:
     ) = _HEADER.unpack_from(block, 0)
     # fmt: on
     parents = struct.unpack_from(f">{min(parent_count, MAX_PARENTS)}Q", block, _HEADER.size)
-    numbered = _decode_numbered(block) if version > FIRST_VERSION else None
+    numbered = _decode_numbered(block)
     (first_covered_id,) = _FIRST_COVERED_ID.unpack_from(block, _FIRST_COVERED_ID_AT)
     # fmt: off
     return HeaderBlock(
-        uuid.UUID(bytes=topic), segment_id, first, last, term, created_ms, parents, generation, salt, numbered, version,
+        uuid.UUID(bytes=topic), segment_id, first, last, term, created_ms, parents, generation, salt, numbered,
         first_covered_id,
     )
     # fmt: on
@@ -277,7 +266,7 @@ def _decode_numbered(block: bytes) -> Numbered | None:
 
 
 def entry_is_valid(guarded: memoryview, salt: int, position: int) -> bool:
-    """Return whether `guarded`, the first `HeaderBlock.guarded_bytes` of an entry, is valid at this file position."""
+    """Return whether `guarded`, the first `GUARDED_BYTES` of an entry, is valid at this file position."""
     crc, magic = ENTRY.unpack_from(guarded, 0)[:2]
     return bool(magic == ENTRY_MAGIC and crc == crc32c(guarded[4:], salt ^ position))
 
@@ -285,7 +274,7 @@ def entry_is_valid(guarded: memoryview, salt: int, position: int) -> bool:
 def encode_end_mark(header: HeaderBlock, position: int) -> bytes:
     """Encode the end mark for `position`. All earlier entries must be durable before it is written."""
     guarded = pack_entry_body(ENTRY_MAGIC, END_FLAG, 0, 0, 0, 0, position)
-    guarded += bytes(header.guarded_bytes - ENTRY_HEADER_BYTES)
+    guarded += bytes(BATCH_PREFIX_BYTES)
     return pack_crc(crc32c(guarded, header.salt ^ position)) + guarded
 
 

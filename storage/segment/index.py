@@ -19,8 +19,8 @@ BYTES_PER_RUN: Final = 24
 NO_TIMESTAMP: Final = -1
 NO_OFFSETS: Final[tuple[int, int]] = (0, 0)
 
-Undo = tuple[bool, bool, int, bool, tuple[int, int]]
-"""Whether an `add` began a run and a term; then `max_timestamp`, `has_untimed` and `transactional` before it."""
+Undo = tuple[int, int, int, bool, tuple[int, int]]
+"""`runs`, the number of `epochs`, `max_timestamp`, `has_untimed` and `transactional` before an `add`."""
 
 
 class OffsetIndex:
@@ -106,13 +106,12 @@ class OffsetIndex:
 
     def roll_back(self, base_offset: int, size: int, undo: Undo) -> None:
         """Undo the last `add`, of an entry of `size` bytes."""
-        began_run, began_term, timestamp, self.has_untimed, self.transactional = undo
+        runs, terms, timestamp, self.has_untimed, self.transactional = undo
         self.end_offset = base_offset
         self.size_bytes -= size
         self.max_timestamp = timestamp
-        if began_term:
-            self.epochs.pop()
-        if began_run:
+        del self.epochs[terms:]
+        if self.runs > runs:
             for part in (self.bases, self.positions, self.sizes, self.timestamps):
                 part.pop()
             self.runs -= 1
@@ -171,11 +170,7 @@ class OffsetIndex:
         self.start_offset = start
         self.end_offset = end
         self.max_timestamp = max_timestamp
-        if len(summary) >= 12:
-            self.has_untimed, self.transactional = summary[9], (summary[10], summary[11])
-        elif runs:
-            # Older versions did not store these fields.
-            self.has_untimed, self.transactional = max_timestamp < 0, (start, end)
+        self.has_untimed, self.transactional = summary[9], (summary[10], summary[11])
         self.runs = runs
         self.size_bytes = size_bytes
         self.blob_position = blob_position

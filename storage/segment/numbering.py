@@ -70,9 +70,12 @@ class Numbering:
     def last_term(self) -> int | None:
         return self.terms[-1][1] if self.terms else None
 
-    def add(self, position: int, term: int) -> int:
-        """Number the entry at `position` and return its index."""
-        self.last_index = index = self.last_index + 1
+    def add(self, index: int, position: int, term: int) -> int:
+        """Record the entry at `position`, and return the position of the next sample.
+
+        For later entries of the same term below that position, it is enough to set `last_index`.
+        """
+        self.last_index = index
         terms = self.terms
         if not terms or terms[-1][1] != term:
             terms.append((index, term))
@@ -80,7 +83,7 @@ class Numbering:
         if not positions or position - positions[-1] >= POSITION_EVERY_BYTES:
             positions.append(position)
             self.places.append(index)
-        return index
+        return positions[-1] + POSITION_EVERY_BYTES
 
     def truncate(self, index: int) -> None:
         """Forget the entries from `index` on."""

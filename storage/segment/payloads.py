@@ -3,7 +3,7 @@
     batch    1 u8 | partition u32 | txn_seq u64 | the record batch, with its offsets and leader epoch set
     roll     2 u8 | child segment id u64 | creation time in ms u64
     retire   3 u8 | the same fields; a roll after which the range takes no more data
-    others   4 u8 | a `Prepare`, `Outcomes` or `ForgetSequences` as a msgpack array that begins with its tag
+    others   4 u8 | a `Prepare` or `Outcomes` as a msgpack array that begins with its tag
 
 A payload contains no file position or durable watermark, because each replica writes its own entry header.
 """
@@ -78,14 +78,7 @@ class Outcomes(Struct, frozen=True, array_like=True, omit_defaults=True, tag=2):
     """(partition, producer id, first offset, last offset) of resolved batches that an unsafe recovery aborts."""
 
 
-class ForgetSequences(Struct, frozen=True, array_like=True, tag=3):
-    """Lets a producer continue from any sequence number, because batches that it counted may have been lost."""
-
-    producer_id: int
-    partitions: list[int]
-
-
-TransactionEntry = Prepare | Outcomes | ForgetSequences
+TransactionEntry = Prepare | Outcomes
 Content = Batch | Roll | TransactionEntry
 
 _encode: Final = msgpack.Encoder().encode

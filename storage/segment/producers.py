@@ -13,14 +13,13 @@ Source: Kafka's ProducerStateManager and ProducerAppendInfo (KIP-98, KIP-360); K
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
 
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import BatchHeader
+from wire.records.batch import NO_SEQUENCE, BatchHeader
 
 REMEMBERED_BATCHES: Final = 5
 SEQUENCE_MASK: Final = 0x7FFFFFFF
@@ -51,15 +50,13 @@ class SequenceOverlap(KafkaError):
         self.last_base_offset = last_base_offset
 
 
-class ProducerState:
-    """One producer in one partition. `batches`: (base sequence, last sequence, base offset, last offset)."""
+class ProducerState(Struct, frozen=True):
+    """One producer in one partition. An update replaces it, so that the old one can serve as the undo record."""
 
-    __slots__ = ("active_ms", "batches", "epoch")
-
-    def __init__(self, epoch: int, batches: list[tuple[int, int, int, int]], active_ms: int) -> None:
-        self.epoch = epoch
-        self.batches = batches
-        self.active_ms = active_ms
+    epoch: int
+    batches: list[tuple[int, int, int, int]]
+    """(base sequence, last sequence, base offset, last offset)"""
+    active_ms: int
 
 
 class ProducerBudget:
@@ -157,28 +154,25 @@ class ProducerStates:
             raise _out_of_order(header, "a new producer epoch must start at sequence 0")
         return None
 
-    def update(self, header: BatchHeader, base_offset: int, now_ms: int) -> None:
-        """Remember a batch that was appended at `base_offset`."""
-        batch = (
-            header.base_sequence,
-            header.last_sequence,
-            base_offset,
-            base_offset + header.last_offset_delta,
-        )
-        state = self.states.get(header.producer_id)
-        if state is None:
-            self.states[header.producer_id] = ProducerState(header.producer_epoch, [batch], now_ms)
+    def update(self, header: BatchHeader, base_offset: int, now_ms: int) -> ProducerState | None:
+        """Remember a batch that was appended at `base_offset`, and return the producer's state before it."""
+        sequence, delta, epoch = header.base_sequence, header.last_offset_delta, header.producer_epoch
+        last_sequence = (sequence + delta) & SEQUENCE_MASK if sequence >= 0 else NO_SEQUENCE
+        batches = [(sequence, last_sequence, base_offset, base_offset + delta)]
+        before = self.states.get(header.producer_id)
+        if before is None:
             self.budget.count += 1
-            return
-        state.active_ms = now_ms
-        if header.producer_epoch != state.epoch:
-            state.epoch = header.producer_epoch
-            state.batches = [batch]
-            return
-        batches = state.batches
-        if len(batches) == REMEMBERED_BATCHES:
-            del batches[0]
-        batches.append(batch)
+        elif before.epoch == epoch:
+            batches = before.batches[1 - REMEMBERED_BATCHES :] + batches
+        self.states[header.producer_id] = ProducerState(epoch, batches, now_ms)
+        return before
+
+    def revert(self, producer_id: int, before: ProducerState | None) -> None:
+        """Undo the producer's latest `update`, which returned `before`."""
+        self.forget(producer_id)
+        if before is not None:
+            self.states[producer_id] = before
+            self.budget.count += 1
 
     def forget(self, producer_id: int) -> None:
         if self.states.pop(producer_id, None) is None:
@@ -219,56 +213,6 @@ class ProducerStates:
                 epoch, [(first, last, base, end) for first, last, base, end in batches], active_ms
             )
         self.budget.count += len(self.states)
-
-
-class Replaced(Struct, frozen=True):
-    """A producer's state before an update. `epoch` is -1 if the producer was unknown."""
-
-    producer_id: int
-    epoch: int
-    batches: tuple[tuple[int, int, int, int], ...]
-    active_ms: int
-
-
-class RevocableProducerStates(ProducerStates):
-    """Producer states with an undo log, so that truncating uncommitted batches can restore the earlier state."""
-
-    __slots__ = ("replaced",)
-
-    def __init__(self, budget: ProducerBudget) -> None:
-        super().__init__(budget)
-        self.replaced: deque[Replaced] = deque()
-
-    def update(self, header: BatchHeader, base_offset: int, now_ms: int) -> None:
-        state = self.states.get(header.producer_id)
-        if state is None:
-            self.replaced.append(Replaced(header.producer_id, -1, (), 0))
-        else:
-            before = Replaced(header.producer_id, state.epoch, tuple(state.batches), state.active_ms)
-            self.replaced.append(before)
-        super().update(header, base_offset, now_ms)
-
-    def forget_revocably(self, producer_id: int) -> None:
-        """Like `forget`, as an update that can be undone."""
-        state = self.states.get(producer_id)
-        if state is None:
-            self.replaced.append(Replaced(producer_id, -1, (), 0))
-        else:
-            self.replaced.append(Replaced(producer_id, state.epoch, tuple(state.batches), state.active_ms))
-        self.forget(producer_id)
-
-    def committed(self) -> None:
-        """Drop the undo record of the oldest update, whose batch is now committed."""
-        self.replaced.popleft()
-
-    def revoke(self) -> None:
-        """Undo the latest update."""
-        before = self.replaced.pop()
-        self.forget(before.producer_id)
-        if before.epoch >= 0:
-            state = ProducerState(before.epoch, list(before.batches), before.active_ms)
-            self.states[before.producer_id] = state
-            self.budget.count += 1
 
 
 def _out_of_order(header: BatchHeader, reason: str) -> SequenceGap:

@@ -18,6 +18,7 @@ from storage.segment.format import (
     ENTRY,
     ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
+    GUARDED_BYTES,
     HeaderBlock,
     decode_control_entry,
     encode_end_mark,
@@ -94,7 +95,6 @@ class Scanner:
         self._file = file
         self._header = header
         self._salt = header.salt
-        self._guarded_bytes = header.guarded_bytes
         self._limit = limit
         self._chunk = memoryview(b"")
         self._chunk_at = position
@@ -122,8 +122,8 @@ class Scanner:
 
     def _next(self) -> ScannedEntry | ControlEntry | None:
         position = self.position
-        guarded = self._bytes(position, self._guarded_bytes)
-        if len(guarded) < self._guarded_bytes or not entry_is_valid(guarded, self._salt, position):
+        guarded = self._bytes(position, GUARDED_BYTES)
+        if len(guarded) < GUARDED_BYTES or not entry_is_valid(guarded, self._salt, position):
             self.reason = "no valid entry header"
             return None
         _, _, flags, size, partition, term, txn_seq, durable = ENTRY.unpack_from(guarded, 0)
@@ -172,16 +172,16 @@ class Scanner:
                     claim = max(claim, durable)
             if not data or at + len(data) >= self._limit:
                 break
-            at += len(data) - (self._guarded_bytes - 1)
+            at += len(data) - (GUARDED_BYTES - 1)
         dropped = last_byte - self.position
         ended = self.ended or (dropped > 0 and self._is_torn_end_mark(dropped))
         reason = self.reason if dropped and not ended else ""
         return Rest(self.position, dropped, reason, ended, proof, claim, self._is_prefix(dropped))
 
     def _is_prefix(self, dropped: int) -> bool:
-        if dropped < self._guarded_bytes:
+        if dropped < GUARDED_BYTES:
             return True
-        guarded = self._bytes(self.position, self._guarded_bytes)
+        guarded = self._bytes(self.position, GUARDED_BYTES)
         if not entry_is_valid(guarded, self._salt, self.position):
             return False
         size: int = ENTRY.unpack_from(guarded, 0)[3]
@@ -199,7 +199,7 @@ class Scanner:
     def _claims(self, data: bytes, at: int) -> Iterator[tuple[int, int]]:
         """Yield (position, durable watermark) for each valid entry header that starts in `data`."""
         view = memoryview(data)
-        size = self._guarded_bytes
+        size = GUARDED_BYTES
         found = data.find(_MAGIC_BYTES)
         while found >= 0:
             start = found - _MAGIC_AT

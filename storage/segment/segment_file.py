@@ -15,6 +15,7 @@ from crc32c import crc32c
 from storage.io.disk import Disk, File
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
+    GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
     TRAILER_BYTES,
     CorruptLog,
@@ -80,7 +81,6 @@ class Segment:
         "entries",
         "file_size",
         "generation",
-        "guarded_bytes",
         "header",
         "indexes",
         "numbering",
@@ -107,7 +107,6 @@ class Segment:
         self.salt = header.salt
         self.generation = header.generation
         """The generation in the file's name, which for an inherited file can differ from the header's."""
-        self.guarded_bytes = header.guarded_bytes
         self.state: State = state
         self.end = HEADER_BLOCK_BYTES
         """The position of the next entry. Everything before it is written."""
@@ -346,7 +345,7 @@ class Segment:
     def footer_steps(self, producers: bytes, step_bytes: int) -> Iterator[None]:
         """Write the footer's body, about `step_bytes` per iteration. Iterating may raise OSError."""
         file = self.file()
-        position = self.end + self.guarded_bytes
+        position = self.end + GUARDED_BYTES
         pending: list[bytes] = []
         pending_size = 0
         for partition in sorted(self.indexes):

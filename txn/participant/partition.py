@@ -12,7 +12,7 @@ from uuid import UUID
 from msgspec import Struct
 from typing_extensions import Buffer
 
-from storage.log.sequencing import SequencedRange
+from storage.log.replicated.replica import RangeReplica
 from storage.segment.producers import ProducerStates
 from wire.records.batch import control_batch
 
@@ -52,7 +52,7 @@ class Partition:
         "transactions",
     )
 
-    def __init__(self, topic: str, topic_id: UUID, index: int, log: SequencedRange) -> None:
+    def __init__(self, topic: str, topic_id: UUID, index: int, log: RangeReplica) -> None:
         self.topic = topic
         self.topic_id = topic_id
         self.index = index
@@ -67,7 +67,7 @@ class Partition:
         self.bytes_in = self.bytes_out = self.records_in = 0
         """Client traffic on this node since the process started, for metrics."""
 
-    def serve_from(self, log: SequencedRange) -> None:
+    def serve_from(self, log: RangeReplica) -> None:
         """Switch to another log after a replica was opened or restored. The caller must call `wake`."""
         self.log = log
         self._state = log.partition(self.index)

@@ -234,11 +234,17 @@ def _append_plain(
     duplicate those that are in doubt in any partition. A transactional producer would abort, so `_append` treats it
     the same way.
     """
-    is_new_leader = view.became_leader_recently(partition)
-    may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
     try:
-        return partition.log.append(partition.index, header, records, require_known_producer=may_overtake)
+        return partition.log.append(partition.index, header, records, require_known_producer=True)
     except SequenceGap as gap:
+        is_new_leader = view.became_leader_recently(partition)
+        may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
+        if (
+            not may_overtake
+            and header.producer_id not in partition.log.partition(partition.index).producers.states
+        ):
+            # The producer's state may have expired, so it can continue with any sequence.
+            return partition.log.append(partition.index, header, records)
         if is_new_leader:
             raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
         raise

@@ -8,7 +8,7 @@ from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_listener
 from broker.net.call import Call
-from storage.log.sequencing import SequencedRange
+from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
 from wire.errors import ErrorCode, KafkaError
@@ -48,16 +48,16 @@ class ProduceState:
         self.acks: int = request.acks
         self.now_ms = now_ms
         self.results: list[ProduceTopicResult] = []
-        self.durable_at: dict[SequencedRange, int] = {}
-        self.replica_waits: dict[SequencedRange, ReplicaWait] = {}
+        self.durable_at: dict[RangeReplica, int] = {}
+        self.replica_waits: dict[RangeReplica, ReplicaWait] = {}
         """The logs whose `min.insync.replicas` asks for more than a commit."""
-        self.transactional: set[SequencedRange] = set()
+        self.transactional: set[RangeReplica] = set()
         self.durable = False
         """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
-        self.failed: dict[SequencedRange, Exception] = {}
-        self.written: list[tuple[ProducePartitionResult, Partition, SequencedRange]] = []
+        self.failed: dict[RangeReplica, Exception] = {}
+        self.written: list[tuple[ProducePartitionResult, Partition, RangeReplica]] = []
         self.waiting = 0
-        self.paused_at: set[tuple[SequencedRange, int]] = set()
+        self.paused_at: set[tuple[RangeReplica, int]] = set()
         self.record_errors_left = MAX_RECORD_ERRORS
         self.entities = 0
         """The number of topics and partitions in the response."""
@@ -102,14 +102,14 @@ def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
     _arrived(state, None, None)
 
 
-def _committed(state: ProduceState, log: SequencedRange, error: Exception | None) -> None:
+def _committed(state: ProduceState, log: RangeReplica, error: Exception | None) -> None:
     if error is None and log in state.replica_waits:
         state.replica_waits[log](partial(_arrived, state, log))
     else:
         _arrived(state, log, error)
 
 
-def _arrived(state: ProduceState, log: SequencedRange | None, error: Exception | None) -> None:
+def _arrived(state: ProduceState, log: RangeReplica | None, error: Exception | None) -> None:
     """End one of the request's waits, and respond after the last."""
     if error is not None and log is not None:
         state.failed[log] = error

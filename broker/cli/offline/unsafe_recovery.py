@@ -19,7 +19,6 @@ Every step can be repeated, so an interrupted recovery is simply run again.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
 from typing import Final
@@ -58,7 +57,7 @@ from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import open_replica
 from storage.segment.format import SIDECAR_SUFFIX, CorruptLog
-from storage.segment.layout import RangeHooks, RollEvent
+from storage.segment.layout import RangeHooks
 from storage.segment.numbering import MEMBERSHIP, NORMAL
 from storage.segment.numbering import Entry as StoredEntry
 from storage.segment.payloads import Outcomes, encode_transaction_entry
@@ -322,7 +321,7 @@ class Recovery:
             topic_id=record.id,
             first=record.first,
             last=record.last,
-            hooks=RangeHooks(_no_segment, _no_layout),
+            hooks=RangeHooks(_no_segment),
         )
         return replica
 
@@ -399,7 +398,3 @@ def _names(nodes: set[int]) -> str:
 
 def _no_segment() -> int:
     raise AssertionError("an offline replica does not roll")
-
-
-def _no_layout(event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-    raise AssertionError("a replica rolls by entries")

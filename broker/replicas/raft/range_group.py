@@ -18,7 +18,7 @@ from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
 from storage.io.disk import MAX_LOADS, ColdRead
-from storage.log.replicated.replica import ProposalRejected, RangeReplica
+from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import CorruptLog
 
 Restore = Callable[[SnapshotRequest, Done], None]
@@ -41,8 +41,6 @@ class RangeGroup:
         self._node = node
         self._restore = restore
         self._on_leader = on_leader
-        self._term = 0
-        """The last term in which this node was the leader."""
         self._reported_term = 0
         self._loads: dict[int, int] = {}
         """By first index: how often entries that a follower needs were loaded from the device without being read."""
@@ -140,8 +138,8 @@ class RangeGroup:
         if self.group is not None and isinstance(self.group.failure, OSError):
             self.replica.fail(self.group.failure)
         if leader == self._node:
-            self._term = term
-            self.replica.begin_leading(term, self._propose, self._barrier, self._hurry)
+            assert self.group is not None
+            self.replica.begin_leading(term, _Leader(self.group, term))
         else:
             self.replica.follow(term)
         self._on_leader()
@@ -152,33 +150,12 @@ class RangeGroup:
 
     @property
     def has_committed_in_term(self) -> bool:
-        """Whether this leader has committed in its term. Its high watermarks then cover those of all earlier
-        leaders."""
-        return self.replica.term_at(self.replica.commit_index) == self._term
+        return self.replica.has_committed_in_term
 
     @property
     def is_held(self) -> bool:
         """Whether writes are held back for a leadership transfer."""
         return self.replica.is_held
-
-    def _propose(self, payloads: Sequence[bytes], linger_ms: float) -> int:
-        group = self.group
-        assert group is not None
-        if not group.raft.is_leader or group.raft.term != self._term:
-            # Raft has moved on, and `led_by` has not reported that yet.
-            raise ProposalRejected("another term has begun")
-        try:
-            return group.propose(payloads, _ignore_result, linger_ms=linger_ms).first
-        except (NotLeader, NotNow, GroupFailed) as refusal:
-            raise ProposalRejected(str(refusal)) from refusal
-
-    def _barrier(self, done: Done) -> None:
-        assert self.group is not None
-        self.group.barrier(done, self._term)
-
-    def _hurry(self) -> None:
-        assert self.group is not None
-        self.group.flush_now()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
         if self._restore is None:
@@ -191,5 +168,32 @@ class RangeGroup:
         replica.follow(self._reported_term)
 
 
-def _ignore_result(error: Exception | None) -> None:
-    """Ignore a proposal's result: producers wait for the replica's high watermark instead."""
+class _Leader:
+    """The `storage.log.replicated.replica.Leader` of one term."""
+
+    def __init__(self, group: Group, term: int) -> None:
+        self._group = group
+        self._raft = group.raft
+        self._term = term
+        self.append_alone = group.append_alone
+        self.commit_alone = group.commit_alone
+
+    @property
+    def is_alone(self) -> bool:
+        return self._raft.is_alone
+
+    def propose(self, payloads: Sequence[bytes], linger_ms: float) -> bool:
+        if self._raft.term != self._term:
+            return False  # Raft has moved on, and `led_by` has not reported that yet.
+        try:
+            self._group.propose_written(payloads, linger_ms)
+        except (NotLeader, NotNow, GroupFailed):
+            return False
+        return True
+
+    def barrier(self, done: Done) -> None:
+        self._group.barrier(done, self._term)
+
+    def flush_now(self) -> None:
+        if not self._raft.is_alone:
+            self._group.flush_now()

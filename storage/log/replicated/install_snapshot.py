@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 
 from storage.io.disk import Disk, File
 from storage.log.replicated.ancestry import NONE, Ancestry, check_copy, is_whole
+from storage.log.replicated.chain_writer import make_child
 from storage.log.replicated.compacted_names import (
     Compacted,
     name_durably,
@@ -33,7 +34,6 @@ from storage.log.replicated.compacted_names import (
     write_temporary,
 )
 from storage.log.replicated.entry_reader import read_entries
-from storage.log.replicated.numbered_chain import make_child
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     ANCESTORS_NAME,
@@ -297,7 +297,7 @@ def _make_child(disk: Disk, directory: str, last_id: int, generation: int, confi
         assert isinstance(roll, Roll)
         header = segment.header
         identity = RangeIdentity(directory, header.topic_id, header.first, header.last, entry.term)
-        child = make_child(disk, identity, segment, roll, entry, config, cache)
+        child = make_child(disk, identity, segment, roll, entry.index, entry.term, config, cache)
         try:
             child.file().flush()
         finally:

@@ -19,6 +19,8 @@ class LostPositions:
         self._upto: list[int] = []
         self._after: list[int] = []
         self._unknown_upto = 0
+        self.highest = 0
+        """No later position is lost."""
 
     def add(self, after: int, upto: int) -> None:
         """Mark the positions in (after, upto] as lost."""
@@ -27,6 +29,7 @@ class LostPositions:
             self._upto.pop()
         self._after.append(after)
         self._upto.append(upto)
+        self.highest = upto
         if len(self._upto) > REMEMBERED:
             self._unknown_upto = self._upto.pop(0)
             self._after.pop(0)

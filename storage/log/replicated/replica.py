@@ -1,11 +1,12 @@
 """One replica of a range. A single copy of the data serves as both the Raft log and the partitions' logs.
 
-- The leader assigns offsets, tracks producers and proposes each iteration's appends (`storage.log.sequencing`).
-- Raft stores and reads entries through `write`, `entries` and `term_at` (`storage.log.replicated.numbered_chain`).
+- The leader assigns offsets, tracks producers, and proposes and writes each event-loop iteration's appends together.
+- Raft stores all other entries through `write`, and reads through `entries` and `term_at`.
 - Only `commit_to` moves high watermarks and reports durability to waiters.
 
 Invariants:
 
+- A partition's offsets follow the append order without gaps, and a producer's retried batch is not appended again.
 - Truncation restores offsets, leader epochs, indexes and producer state exactly, and never removes committed
   entries.
 - A rolled-back position is never reported as committed. Waiters get NOT_LEADER_OR_FOLLOWER as soon as the leader
@@ -18,30 +19,45 @@ This module contains no consensus logic. See docs/raft.md, "The range log as a R
 from __future__ import annotations
 
 import errno
-import struct
-from collections import deque
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from typing import Final, Protocol
 
-from msgspec.structs import replace
 from typing_extensions import Buffer
 
+from storage.io.clock import Scheduler
+from storage.io.disk import Disk
+from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.partition import PartitionLog
+from storage.log.replicated.chain_writer import ASSIGNED_BYTES, ChainWriter, Recovered, Unwritten
 from storage.log.replicated.closing import ClosingEntries
 from storage.log.replicated.lost_positions import LostPositions
-from storage.log.replicated.numbered_chain import NumberedChain
-from storage.log.replicated.uncommitted import Rolled, Uncommitted, revocable
-from storage.segment.format import ENTRY_HEADER_BYTES, control_entry_size
-from storage.segment.layout import Appended, TransactionalBatch
-from storage.segment.numbering import NORMAL, EntryLike
+from storage.log.replicated.uncommitted import Uncommitted
+from storage.segment.cache import SegmentCache
+from storage.segment.format import (
+    ENTRY_HEADER_BYTES,
+    HEADER_BLOCK_BYTES,
+    MEMBERS_FLAG,
+    NOOP_FLAG,
+    ROLL_FLAG,
+    TRANSACTION_FLAG,
+    control_entry_size,
+)
+from storage.segment.layout import (
+    MAX_SEGMENT_BYTES,
+    Appended,
+    LogConfig,
+    RangeHooks,
+    RangeIdentity,
+)
+from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, EntryLike
 from storage.segment.payloads import (
+    BATCH_AT,
     BadPayload,
     Batch,
-    Content,
-    ForgetSequences,
     LossTerms,
     Roll,
-    TransactionEntry,
     TxnKey,
     decode,
     encode_batch,
@@ -49,101 +65,119 @@ from storage.segment.payloads import (
     encode_transaction_entry,
 )
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import BatchHeader
+from wire.records.batch import BatchHeader, assign
 
-Propose = Callable[[Sequence[bytes], float], int]
-"""Proposes payloads to the Raft group, together and in order. Their flush may wait for the given number of ms.
-
-Returns the first index. Raises `ProposalRejected`.
-"""
-
-Barrier = Callable[[Outcome], None]
-"""Calls back when everything proposed so far is written on a majority, or with an error if this node stops leading."""
-
-_PRODUCER_ID_AT = 43 - 16
-"""The position of the producer id in a batch without its first 16 bytes. The epoch follows it."""
-_PRODUCER = struct.Struct(">qh")
+_FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
+_REST_AT: Final = BATCH_AT + ASSIGNED_BYTES
+RETRY_FRACTION: Final = 8
+"""A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
 
 
-class ProposalRejected(Exception):
-    """Raft rejected a proposal, because this node is not the leader of that term or its backlog is full."""
-
-
-class RangeReplica(NumberedChain):
-    """A range replica, opened by `storage.recovery.replica_recovery`. It is a follower until `begin_leading`.
-
-    Positions ("lsn") count the bytes appended since the replica was opened. All appends of one event-loop iteration
-    are proposed together and commit under the position of the last.
-    """
-
-    _propose: Propose | None = None
-    _barrier: Barrier
-    _hurry: Callable[[], None]
-    _queue_needs_flush = False
-    _roll_is_under_way: Roll | None = None
-    is_held = False
-    """Whether the leader rejects appends because a leadership transfer is in progress."""
-
-    def _prepare(self) -> None:
-        self._pending: deque[Uncommitted] = deque()
-        """Entries that were proposed but that Raft has not passed to `write` yet."""
-        self._proposed_lsn = self._written_lsn = self._committed_lsn = 0
-        self._lost = LostPositions()
-        self._waiting: list[tuple[int, Outcome]] = []
-        self._waiting_written: list[tuple[int, Outcome]] = []
-        self._waiting_replicated: list[Outcome] = []
-        """Their barrier starts when the queued batches have been proposed."""
-        self._closing = ClosingEntries()
-        for record in self._uncommitted:
-            self._count(record)
-            if record.closing is not None:
-                self._closing.uncommitted.append(record.closing)
-
-    # Leading and following.
+class Leader(Protocol):
+    """The Raft group that a replica leads. `raftish.host.group.Group` has the details."""
 
     @property
-    def leads(self) -> bool:
-        return self._propose is not None
+    def is_alone(self) -> bool:
+        """Whether the group has no other member, so that a write is replicated and a flush commits."""
+
+    @property
+    def append_alone(self) -> Callable[[int], bool]:
+        """If `is_alone`, announces this many entries, which the replica then writes, and returns True."""
+
+    @property
+    def commit_alone(self) -> Callable[[int], bool]:
+        """If `is_alone`, reports a flush up to this index and returns True."""
+
+    def propose(self, payloads: Sequence[bytes], linger_ms: float) -> bool:
+        """Replicate entries, which the replica then writes. Returns False if the term is over or the backlog full."""
+
+    def barrier(self, done: Outcome) -> None:
+        """Call back when a majority has written all proposals, or with an error if this node stops leading."""
+
+    def flush_now(self) -> None:
+        """Ask all replicas to flush the proposals without waiting for the linger time."""
+
+
+class RangeReplica(ChainWriter):
+    """A range replica, opened by `storage.recovery.replica_recovery`. It is a follower until `begin_leading`.
+
+    Positions ("lsn") count the appends since the replica was opened. All appends of one event-loop iteration are
+    proposed together and commit under the position of the last.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        scheduler: Scheduler,
+        identity: RangeIdentity,
+        hooks: RangeHooks,
+        config: LogConfig,
+        cache: SegmentCache,
+        recovered: Recovered,
+    ) -> None:
+        super().__init__(disk, scheduler, identity, hooks, config, cache, recovered)
+        self.term = identity.term
+        """Written into every batch as its leader epoch."""
+        self.leads = False
+        self.is_held = False
+        """Whether the leader rejects appends because a leadership transfer is in progress."""
+        self.has_committed_in_term = False
+        """Whether this leader has committed in its term. Its high watermarks then cover those of earlier leaders."""
+        self._leader: Leader | None = None
+        self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
+        self._queue: dict[PartitionLog, list[Unwritten]] = {}
+        """By partition, because writing a partition's batches next to each other makes index runs long."""
+        self._closing = ClosingEntries()
+        self._queued_bytes = 0
+        self._queued_at_ms = 0
+        """The wall-clock time, read once for all batches that are queued together."""
+        self._queue_needs_flush = False
+        for lsn, record in enumerate(self._uncommitted, 1):
+            record.lsn = lsn
+            if record.closing is not None:
+                self._closing.uncommitted.append(record.closing)
+        self.appended_lsn = self._written_lsn = len(self._uncommitted)
+        """The position after everything appended so far. It is ahead of `_written_lsn` while something is queued."""
+        self.durable_lsn = 0
+        """The position up to which the log is committed."""
+        self._lost = LostPositions()
+        self._waiting: list[tuple[int, Outcome]] = []
+        self._waiting_written: list[Outcome] = []
+        self._waiting_replicated: list[Outcome] = []
+        """These two wait for the queued entries to be written."""
 
     @property
     def tail_has_data(self) -> bool:
-        """Whether the active segment has batches, or any are queued or proposed."""
-        is_written = any(index.runs for index in self._active.indexes.values())
-        return is_written or self.has_queued or bool(self._pending)
+        """Whether the active segment has batches, or any are queued."""
+        return bool(self._queue) or any(index.runs for index in self._active.indexes.values())
 
     @property
     def is_retiring(self) -> bool:
-        """Whether a retire entry is proposed or written. Appends are rejected unless it is truncated."""
-        roll = self._roll_is_under_way
-        return self._retired_at > 0 or (roll is not None and roll.retires)
+        """Whether the log has a retire entry. Appends are rejected unless it is truncated."""
+        return self._retired_at > 0
 
-    @property
-    def durable_lsn(self) -> int:
-        return self._committed_lsn
+    def reconfigure(self, config: LogConfig) -> None:
+        """Apply new limits to subsequent appends and rolls."""
+        self.config = config
+        self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
 
-    def begin_leading(
-        self, term: int, propose: Propose, barrier: Barrier, flush_now: Callable[[], None]
-    ) -> None:
-        """Become the leader for `term`. All entries of the Raft log must already be written here.
+    # Leading and following.
 
-        `flush_now` starts the flush of everything that was proposed.
-        """
+    def begin_leading(self, term: int, leader: Leader) -> None:
+        """Become the leader for `term`. All entries of the Raft log must already be written here."""
         self.stop_leading()
-        self._roll_back_pending()
-        self._term = term
-        self._propose = propose
-        self._barrier = barrier
-        self._hurry = flush_now
+        self.term, self._leader, self.leads = term, leader, True
+        self.has_committed_in_term = self.term_at(self._commit_index) == term
 
     def follow(self, term: int) -> None:
         """Become a follower in `term`."""
         self.stop_leading()
-        self._term = max(term, self._term)
+        self.term = max(term, self.term)
 
     def hold(self) -> None:
-        """Propose the queued batches and reject further appends until `resume` or the end of this leadership."""
-        self._write_out()
-        self.is_held = self._propose is not None
+        """Propose the queued entries and reject further appends until `resume` or the end of this leadership."""
+        self._write_queue()
+        self.is_held = self.leads
 
     def resume(self) -> None:
         """Accept appends again after `hold`."""
@@ -151,36 +185,26 @@ class RangeReplica(NumberedChain):
         self._roll_if_due()
 
     def stop_leading(self) -> None:
-        """Step down. Queued batches are rolled back; proposed ones stay until they are committed or truncated."""
-        self.is_held = False
-        if self._propose is None:
-            return
-        self._propose = None
-        self._roll_is_under_way = None
-        queue, self._queue = self._queue, {}
-        if self._closing.take_queued() or queue:
-            for log, entries in queue.items():
-                for _, rest, size, base_offset, *_ in reversed(entries):
-                    self._queued_bytes -= size + ENTRY_HEADER_BYTES
-                    log.end_offset = base_offset
-                    if _has_producer(rest):
-                        revocable(log).revoke()
-            self._lost.add(self._proposed_lsn, self._appended_lsn)
-        self._refuse_waiting(self._not_leading())
+        """Step down. Queued entries are rolled back; written ones stay until they are committed or truncated."""
+        self._end_leadership(self._not_leading() if self.leads else None)
 
-    def _refuse_waiting(self, error: KafkaError) -> None:
-        waiting = self._waiting + self._waiting_written
-        self._waiting, self._waiting_written = [], []
-        replicated, self._waiting_replicated = self._waiting_replicated, []
-        for callback in (*(callback for _, callback in waiting), *replicated):
-            self._scheduler.call_soon(callback, error)
+    def _end_leadership(self, error: KafkaError | None) -> None:
+        self._leader = None
+        self.leads = self.is_held = self.has_committed_in_term = False
+        if error is not None:
+            waiting, self._waiting = self._waiting, []
+            for _, callback in waiting:
+                self._scheduler.call_soon(callback, error)
+            self._roll_back_queue(error)
 
     def _not_leading(self) -> KafkaError:
         return KafkaError(
             ErrorCode.not_leader_or_follower, f"this node does not lead the range in {self.directory}"
         )
 
-    # Appending, as the leader.
+    # Appending, as the leader. These methods raise KafkaError: NOT_LEADER_OR_FOLLOWER if this node does not lead, is
+    # held or is retiring, and KAFKA_STORAGE_ERROR if the log is failed or closed. An entry is flushed when someone
+    # asks for that, and otherwise after the linger time, so that a commit finds no flush in progress (D2).
 
     def append(
         self,
@@ -191,245 +215,98 @@ class RangeReplica(NumberedChain):
         txn_seq: int = 0,
         require_known_producer: bool = False,
     ) -> Appended:
-        """See `SequencedRange.append`. Also raises NOT_LEADER_OR_FOLLOWER."""
-        if (self._propose is None or self.is_held or self.is_retiring) and self._state == "OPEN":
-            raise self._not_leading()
-        appended = super().append(
-            partition, header, batch, txn_seq=txn_seq, require_known_producer=require_known_producer
-        )
-        roll = self._roll_is_under_way
-        if roll is not None and not appended.duplicate:
-            return replace(appended, segment_id=roll.child_id)
-        return appended
+        """Assign offsets to a validated batch (`wire.records.batch.validate_produced`) and queue it for writing.
 
-    def _write_out(self) -> None:
-        """Propose all queued batches together, followed by the queued Prepare and Outcomes entries.
+        Args:
+            batch: Must not be modified until it is written, after the current event-loop iteration.
+            txn_seq: Identifies the batch's transaction; 0 outside transactions.
+            require_known_producer: See `ProducerStates.check`.
 
-        The flush of transactional batches is deferred, so that their commit does not find one in progress (D2).
+        Raises:
+            KafkaError: Also KAFKA_STORAGE_ERROR if the disk is full, MESSAGE_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
+                or an error from `ProducerStates.check`. Nothing was appended.
         """
-        if not (self._queue or self._closing.has_queued) or self._propose is None or self._state != "OPEN":
-            return
-        records: list[Uncommitted] = []
-        payloads: list[bytes] = []
-        queue, self._queue = self._queue, {}
-        linger_ms = 0 if self._queue_needs_flush else self.config.flush_linger_ms
-        self._queue_needs_flush = False
-        for log, entries in queue.items():
-            for prefix, rest, size, base_offset, end_offset, txn_seq, _ in entries:
-                record = Uncommitted(log, base_offset, end_offset, ENTRY_HEADER_BYTES + size)
-                record.has_producer = _has_producer(rest)
-                if txn_seq:
-                    producer_id, epoch = _PRODUCER.unpack_from(rest, _PRODUCER_ID_AT)
-                    record.transaction = (producer_id, epoch, txn_seq)
-                elif not self.config.is_internal:
-                    linger_ms = 0
-                record.payload = encode_batch(log.partition, txn_seq, prefix, rest)
-                record.after = record.lsn = self._proposed_lsn
-                records.append(record)
-                payloads.append(record.payload)
-        if self._closing.has_queued:
-            for entry in self._closing.take_queued():
-                record = self._own_record(entry)
-                record.after = record.lsn = self._proposed_lsn
-                records.append(record)
-                payloads.append(record.payload)
-        records[-1].lsn = self._proposed_lsn = self._appended_lsn
-        self._submit(records, payloads, linger_ms)
-        if self._waiting_replicated:
-            self._start_barrier(self._appended_lsn)
+        if not self.leads or self.is_held or self._retired_at:
+            raise self._not_appendable()
+        log = self.partition(partition)
+        size = header.size_bytes
+        if size > self.config.max_batch_bytes:
+            raise KafkaError(
+                ErrorCode.message_too_large,
+                f"a batch of {size} bytes is above the limit of {self.config.max_batch_bytes}",
+            )
+        queue, producer_id = self._queue, header.producer_id
+        if not queue:
+            self._queued_at_ms = self._scheduler.now_ms()
+        if producer_id >= 0:
+            duplicate = log.producers.check(
+                header, self._queued_at_ms, require_known_producer=require_known_producer
+            )
+            if duplicate is not None:
+                is_committed = duplicate.last_offset < log.high_watermark
+                return Appended(*duplicate, self.durable_lsn if is_committed else self.appended_lsn, True)
+        segment = self._active
+        size += ENTRY_HEADER_BYTES
+        queued_bytes = self._queued_bytes + size
+        if segment.end + queued_bytes > segment.allocated:
+            self._reserve(segment.end + queued_bytes)
+        self._queued_bytes = queued_bytes
+        base_offset = log.end_offset
+        last_offset = base_offset + header.last_offset_delta
+        log.end_offset = last_offset + 1
+        record = Uncommitted(log, base_offset, last_offset + 1, size, self._written_lsn, producer_id)
+        if producer_id >= 0:
+            record.producer_before = log.producers.update(header, base_offset, self._queued_at_ms)
+        if txn_seq:
+            record.transaction = (producer_id, header.producer_epoch, txn_seq)
+        head, rest = assign(batch, base_offset, self.term)
+        entry = (record, head, rest, txn_seq, header.max_timestamp)
+        if log in queue:
+            queue[log].append(entry)
+        else:
+            queue[log] = [entry]
+        lsn = self.appended_lsn
+        if lsn == self._written_lsn:
+            self._scheduler.call_soon(self._write_out)
+        self.appended_lsn = lsn = lsn + 1
+        return Appended(base_offset, last_offset, lsn, False)
 
-    def _submit(self, records: list[Uncommitted], payloads: list[bytes], linger_ms: float) -> None:
-        assert self._propose is not None
-        self._pending.extend(records)
+    def _reserve(self, needed: int) -> None:
+        if needed > MAX_SEGMENT_BYTES:
+            raise KafkaError(
+                ErrorCode.kafka_storage_error, f"{self._active.path} is full and cannot be rolled"
+            )
         try:
-            first = self._propose(payloads, linger_ms)
-        except ProposalRejected:
-            for _ in records:
-                self._roll_back_last()
-            self._fail_lost_waiters()
-            return
-        for record in records:
-            record.index = first
-            first += 1
-
-    def when_written(self, callback: Outcome) -> None:
-        """Call back when all appends so far are in this node's log. A leader change can still lose them."""
-        if self._propose is None:
-            self._scheduler.call_soon(callback, self._not_leading())
-        elif self._appended_lsn > self._written_lsn:
-            self._waiting_written.append((self._appended_lsn, callback))
-        elif self.is_behind:
-            self.when_caught_up([callback])
-        else:
-            self._scheduler.call_soon(callback, None)
-
-    def was_rolled_back(self, lsn: int) -> bool:
-        return lsn in self._lost
-
-    def when_replicated(self, callback: Outcome) -> None:
-        """Call back when a majority has written everything appended so far and has confirmed this leader.
-
-        No flush is awaited. The callback gets NOT_LEADER_OR_FOLLOWER if the leadership ends first.
-        """
-        if self._propose is None:
-            self._scheduler.call_soon(callback, self._not_leading())
-            return
-        self._waiting_replicated.append(callback)
-        if not self._queue and not self._closing.has_queued:
-            self._start_barrier(0)
-
-    def _start_barrier(self, proposed_lsn: int) -> None:
-        callbacks, self._waiting_replicated = self._waiting_replicated, []
-
-        def done(error: Exception | None) -> None:
-            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._not_leading())
-
-        if proposed_lsn in self._lost:
-            self._scheduler.call_soon(done, self._not_leading())
-        else:
-            self._barrier(done)
-
-    def uncommitted_batches(
-        self, key: tuple[int, int, int]
-    ) -> tuple[list[tuple[int, int, int, int]], int | None]:
-        """Find a transaction's batches that are written here but not committed.
-
-        Returns:
-            (partition, segment id, first offset, last offset) of each, and a position for `when_durable` that covers
-            them all, or None if there are none.
-        """
-        batches: list[tuple[int, int, int, int]] = []
-        lsn = None
-        for record in self._uncommitted:
-            if record.transaction == key and record.log is not None and record.segment is not None:
-                batches.append(
-                    (
-                        record.log.partition,
-                        record.segment.segment_id,
-                        record.base_offset,
-                        record.end_offset - 1,
-                    )
-                )
-                # Only the last record of a proposal has its own position; one byte past its start stands for it.
-                lsn = record.after + 1
-        return batches, lsn
-
-    def when_durable(self, lsn: int, callback: Outcome) -> None:
-        """Call back when everything up to `lsn` is committed, or with an error if this leader cannot confirm that."""
-        if self.when_committed(lsn, callback):
-            self.request_flush()
-
-    def when_committed(self, lsn: int, callback: Outcome) -> bool:
-        """Like `when_durable`, but leave the flush to the linger time. Returns whether the callback has to wait."""
-        if lsn in self._lost:
-            self._scheduler.call_soon(callback, self._not_leading())
-        elif lsn <= self._committed_lsn:
-            self._scheduler.call_soon(callback, None)
-        elif self._propose is None:
-            self._scheduler.call_soon(callback, self._not_leading())
-        else:
-            self._waiting.append((lsn, callback))
-            return True
-        return False
-
-    def when_all_committed(self, callback: Outcome) -> None:
-        """Call back when all appends so far are committed, or with an error if they are lost or leadership ends."""
-        self._write_out()
-        records = self._pending or self._uncommitted
-        self.when_durable(records[-1].lsn if records else 0, callback)
-
-    def request_flush(self) -> None:
-        """Have all replicas flush all appends so far, without waiting for the linger time."""
-        if self._queue or self._closing.has_queued:
-            self._queue_needs_flush = True
-        elif self._propose is not None:
-            self._hurry()
-
-    def retire(self) -> bool:
-        """Propose a retire entry, after which other ranges take over the partitions. Returns False as `roll` does."""
-        return self.roll(retires=True)
-
-    def roll(self, *, retires: bool = False) -> bool:
-        """Propose a roll entry, which starts a new segment at the same index on all replicas.
-
-        Returns False if this node is not the leader, is held, is already rolling or retiring, or the log is not
-        open.
-        """
-        if self._propose is None or self.is_held or self._roll_is_under_way is not None:
-            return False
-        if self._state != "OPEN" or self.is_retiring:
-            return False
-        self._write_out()
-        if self._propose is None:
-            return False
-        roll = Roll(self._hooks.allocate_segment_id(), self._scheduler.now_ms(), retires)
-        record = Uncommitted(None, 0, 0, control_entry_size(encode_roll(roll)))
-        record.payload = encode_roll(roll)
-        record.roll = Rolled(*self._footer_state())
-        self._queued_bytes += record.size
-        self._count(record)
-        self._roll_is_under_way = roll
-        self._submit([record], [record.payload], 0)
-        return True
-
-    def _count(self, record: Uncommitted) -> None:
-        record.after = self._appended_lsn
-        self._appended_lsn += record.size
-        record.lsn = self._proposed_lsn = self._appended_lsn
-
-    # Transactions. The methods that append raise KafkaError: NOT_LEADER_OR_FOLLOWER if this node does not lead, is
-    # held or is retiring, or KAFKA_STORAGE_ERROR. They return a position for `when_durable`.
+            self._grow(needed)
+        except OSError as error:
+            raise KafkaError(
+                ErrorCode.kafka_storage_error, f"{self._active.path} cannot grow: {error}"
+            ) from error
 
     def prepare(self, keys: Collection[TxnKey], loss_terms: LossTerms) -> int:
-        """Append a Prepare entry and have it flushed. Once it is committed, `transactions` has the vote."""
+        """Append a Prepare entry, have it flushed and return its position. Once committed, it holds the vote."""
         self._before_closing(bool(keys), needs_flush=True)
         self._closing.queue_prepare(keys, loss_terms)
-        return self._appended_lsn
+        return self.appended_lsn
 
     def resolve(self, committed: Collection[TxnKey], aborted: Collection[TxnKey]) -> int:
-        """Append an Outcomes entry. It is flushed at once only if it has an abort, for which readers are waiting."""
+        """Append an Outcomes entry and return its position. An abort is flushed at once, as readers wait for it."""
         self._before_closing(bool(committed or aborted), needs_flush=bool(aborted))
         self._closing.queue_outcomes(committed, committed=True)
         self._closing.queue_outcomes(aborted, committed=False)
-        return self._appended_lsn
+        return self.appended_lsn
 
     def _before_closing(self, has_keys: bool, *, needs_flush: bool) -> None:
-        self._check_appendable()
-        if not has_keys:
-            return
-        if not self._queue and not self._closing.has_queued:
-            self._scheduler.call_soon(self._write_out)
-        self._queue_needs_flush |= needs_flush
-        self._appended_lsn += 1  # The entry's size is not known yet, and positions only have to grow.
+        if not self.leads or self.is_held or self._retired_at:
+            raise self._not_appendable()
+        if has_keys:
+            if self.appended_lsn == self._written_lsn:
+                self._scheduler.call_soon(self._write_out)
+            self.appended_lsn += 1
+            self._queue_needs_flush |= needs_flush
 
-    def _check_appendable(self) -> None:
-        if self._state != "OPEN":
-            raise self._refusal()
-        if self._propose is None or self.is_held or self.is_retiring:
-            raise self._not_leading()
-
-    def forget_sequences(self, producer_id: int, txn_seq: int) -> int:
-        """Drop a producer's sequence numbers, because its transactions up to `txn_seq` may have lost batches.
-
-        The call may be delayed or repeated, so a partition keeps them if the producer has written to it since.
-        Otherwise a retry of that write would be accepted as new. The leader must have committed in its term, so that
-        any uncommitted batch is such a later write.
-        """
-        self._check_appendable()
-        self._write_out()
-        self._check_appendable()
-        partitions = []
-        for log in self._partitions:
-            state = log.producers.states.get(producer_id)
-            if state is not None and (last := state.batches[-1][-1]) < log.high_watermark:
-                batch = self.batch_at(log.partition, last) if last >= log.log_start_offset else None
-                if batch is None or batch.txn_seq <= txn_seq:
-                    partitions.append(log.partition)
-        if partitions:
-            record = self._own_record(ForgetSequences(producer_id, partitions))
-            self._count(record)
-            self._submit([record], [record.payload], 0)
-        return self._appended_lsn
+    def _not_appendable(self) -> KafkaError:
+        return self._not_leading() if self._state == "OPEN" else self._refusal()
 
     def is_closed(self, key: TxnKey) -> bool:
         """Return whether the transaction is prepared, or a Prepare or Outcomes entry for it awaits its commit."""
@@ -441,28 +318,207 @@ class RangeReplica(NumberedChain):
         if partitions and self._hooks.on_progress is not None:
             self._hooks.on_progress(partitions)
 
-    def _own_record(self, entry: TransactionEntry) -> Uncommitted:
-        payload = encode_transaction_entry(entry)
-        record = self._transaction_record(entry, payload)
-        record.payload = payload
-        self._queued_bytes += record.size
-        return record
+    # Writing, as the leader.
 
-    def _transaction_record(self, entry: TransactionEntry, payload: bytes) -> Uncommitted:
-        record = Uncommitted(None, 0, 0, control_entry_size(payload))
-        record.take_effect(entry, self._partitions)
-        if record.closing is not None:
-            self._closing.uncommitted.append(record.closing)
-        return record
+    # fault point: log.write-queued
+    def _write_out(self) -> None:
+        """Write what this event-loop iteration has queued, and pass its waiters on."""
+        self._write_queue()
+        if self._waiting_replicated:
+            callbacks, self._waiting_replicated = self._waiting_replicated, []
+            assert self._leader is not None
+            if self._leader.is_alone:
+                self._waiting_written += callbacks
+            else:
+                self._leader.barrier(partial(self._barrier_ended, callbacks))
+        if self._waiting_written:
+            callbacks, self._waiting_written = self._waiting_written, []
+            if self.is_behind:
+                self.when_caught_up(callbacks)
+            else:
+                notify_all_callbacks(self._scheduler, callbacks, None)
 
-    def _notify_transactions(self) -> None:
-        begun, resolved, released = self.transactions.take_changes()
-        if self._hooks.on_transactions is not None:
-            self._hooks.on_transactions(begun, resolved)
-        if released and self._hooks.on_progress is not None:
-            self._hooks.on_progress(dict.fromkeys(released))
+    def _write_queue(self) -> None:
+        """Propose and write the queued batches, followed by the queued Prepare and Outcomes entries."""
+        if self.appended_lsn == self._written_lsn:
+            return
+        entries: list[Unwritten] = []
+        for batches in self._queue.values():
+            entries += batches
+        closing = self._closing.take_queued() if self._closing.has_queued else ()
+        for content in closing:
+            payload = encode_transaction_entry(content)
+            record = Uncommitted(None, 0, 0, control_entry_size(payload), self._written_lsn, closing=content)
+            entries.append((record, payload, b"", TRANSACTION_FLAG, 0))
+        flush = self._queue_needs_flush
+        if not self._submit(entries, flush):
+            self._roll_back_queue(self._not_leading())
+            return
+        self._closing.uncommitted += closing
+        if flush:
+            self._flusher.wrote_for_flush(self._log_lsn)
+        else:
+            self._flusher.wrote(self._log_lsn)
+            if self._leader is not None and self._leader.is_alone:
+                self._flusher.linger()
+        self._capture_if_due()
+        self._roll_if_due()
 
-    # The Raft log.
+    def _submit(self, entries: list[Unwritten], flush: bool) -> bool:
+        """Propose and write entries that end at `appended_lsn`. Returns False if Raft refused or the log failed."""
+        leader = self._leader
+        assert leader is not None
+        if not leader.append_alone(len(entries)):
+            payloads = [
+                head if record.log is None else encode_batch(record.log.partition, txn_seq, head, rest)
+                for record, head, rest, txn_seq, _ in entries
+            ]
+            if not leader.propose(payloads, 0 if flush else self.config.flush_linger_ms):
+                return False
+        entries[-1][0].lsn = self._written_lsn = self.appended_lsn
+        self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False
+        try:
+            self._write_entries(entries, self.term)
+        except OSError as error:
+            self.fail(error)
+            return False
+        return True
+
+    def _roll_back_queue(self, error: KafkaError) -> None:
+        """Discard the entries that are not written, and give `error` to those who wait for them."""
+        for batches in self._queue.values():
+            for record, *_ in reversed(batches):
+                record.roll_back()
+        self._closing.take_queued()
+        self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False
+        callbacks = self._waiting_written + self._waiting_replicated
+        self._waiting_written, self._waiting_replicated = [], []
+        if self.appended_lsn > self._written_lsn:
+            self._lost.add(self._written_lsn, self.appended_lsn)
+            callbacks += [callback for lsn, callback in self._waiting if lsn > self._written_lsn]
+            self._waiting = [waiter for waiter in self._waiting if waiter[0] <= self._written_lsn]
+            self._written_lsn = self.appended_lsn
+        for callback in callbacks:
+            self._scheduler.call_soon(callback, error)
+
+    def _roll_if_due(self) -> None:
+        segment = self._active
+        if segment.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
+            self.roll()
+
+    def retire(self) -> bool:
+        """Append a retire entry, after which other ranges take over the partitions. Returns False as `roll` does."""
+        return self.roll(retires=True)
+
+    def roll(self, *, retires: bool = False) -> bool:
+        """Append a roll entry, which starts a new segment at the same index on all replicas.
+
+        Returns False if the log takes no appends, Raft refuses the entry, or the disk has no space for the segment.
+        """
+        parent = self._active
+        self._write_queue()
+        if not self.leads or self.is_held or self._retired_at:
+            return False
+        if self._active is not parent and not retires:
+            return True  # The queued batches have filled the segment.
+        roll = Roll(self._hooks.allocate_segment_id(), self._scheduler.now_ms(), retires)
+        try:
+            return self._append_roll(roll)
+        except OSError as error:
+            self.fail(error)
+            return False
+
+    def _append_roll(self, roll: Roll) -> bool:
+        # The child comes first, because a full disk can postpone a roll only while no entry announces it.
+        parent = self._active
+        try:
+            child = self._make_child(roll, self._written_index + 1, self.term)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            self._roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
+        else:
+            payload = encode_roll(roll)
+            record = Uncommitted(None, 0, 0, control_entry_size(payload))
+            self.appended_lsn += 1
+            if self._submit([(record, payload, b"", ROLL_FLAG, 0)], True):
+                self._roll_at = HEADER_BLOCK_BYTES + self.config.segment_bytes
+                self._roll_into(child, roll)
+                parent.file().drain()  # The child must never have entries while its parent lacks some.
+                # Only now, so that the flush that makes the roll durable also covers the child and its name.
+                self._flusher.wrote_for_flush(self._log_lsn)
+                return True
+            self.appended_lsn = self._written_lsn
+            child.close()
+            self._disk.remove(child.path)
+        # A later roll uses the same name, and must not find this file after a power cut.
+        self._disk.flush_dir(self.directory)
+        return False
+
+    # Waiting. A callback gets NOT_LEADER_OR_FOLLOWER if the leadership ends first.
+
+    def when_written(self, callback: Outcome) -> None:
+        """Call back when all appends so far are in this node's page cache. A leader change can still lose them."""
+        if not self.leads:
+            self._scheduler.call_soon(callback, self._not_appendable())
+        elif self.appended_lsn > self._written_lsn:
+            self._waiting_written.append(callback)
+        elif self.is_behind:
+            self.when_caught_up([callback])
+        else:
+            self._scheduler.call_soon(callback, None)
+
+    def when_replicated(self, callback: Outcome) -> None:
+        """Call back when a majority has written everything appended so far and has confirmed this leader.
+
+        No flush is awaited.
+        """
+        if self.appended_lsn > self._written_lsn:
+            self._waiting_replicated.append(callback)
+        elif self._leader is None or self._leader.is_alone:
+            self.when_written(callback)
+        else:
+            self._leader.barrier(partial(self._barrier_ended, [callback]))
+
+    def _barrier_ended(self, callbacks: list[Outcome], error: Exception | None) -> None:
+        notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._not_leading())
+
+    def when_durable(self, lsn: int, callback: Outcome) -> None:
+        """Call back when everything up to `lsn` is committed, and have it flushed now."""
+        if self.when_committed(lsn, callback):
+            self.request_flush()
+
+    def when_committed(self, lsn: int, callback: Outcome) -> bool:
+        """Like `when_durable`, but leave the flush to the linger time. Returns whether the callback has to wait."""
+        if lsn <= self._lost.highest and lsn in self._lost:
+            self._scheduler.call_soon(callback, self._not_leading())
+        elif lsn <= self.durable_lsn:
+            self._scheduler.call_soon(callback, None)
+        elif not self.leads:
+            self._scheduler.call_soon(callback, self._not_appendable())
+        else:
+            self._waiting.append((lsn, callback))
+            return True
+        return False
+
+    def when_all_committed(self, callback: Outcome) -> None:
+        """Call back when all appends so far that were not rolled back are committed."""
+        self._write_queue()
+        self.when_durable(self._uncommitted[-1].lsn if self._uncommitted else 0, callback)
+
+    def request_flush(self) -> None:
+        """Have all replicas flush all appends so far, without waiting for the linger time."""
+        if self.appended_lsn > self._written_lsn:
+            self._queue_needs_flush = True
+        elif self._leader is not None:
+            self._flusher.request(self._log_lsn)
+            self._leader.flush_now()
+
+    def was_rolled_back(self, lsn: int) -> bool:
+        """Whether the append at this position was removed again, because Raft refused or truncated it."""
+        return lsn in self._lost
+
+    # The entries that Raft appends: those of other leaders, no-ops and membership changes.
 
     def write(self, truncate_from: int | None, entries: Sequence[EntryLike]) -> None:
         """Truncate the log from `truncate_from`, if given, then append `entries`. Truncation blocks on disk I/O.
@@ -471,15 +527,16 @@ class RangeReplica(NumberedChain):
         """
         if self._state != "OPEN":
             raise OSError(errno.EIO, f"the log in {self.directory} is {self._state.lower()}")
+        if truncate_from is None and not entries:
+            return
         try:
-            if truncate_from is not None or any(entry.term != self._term for entry in entries):
+            if self.leads and (truncate_from is not None or entries[-1].term != self.term):
                 # Another node is or will be the leader.
                 self.stop_leading()
             if truncate_from is not None:
-                self._roll_back_pending()
-                self._truncate(truncate_from)
-                self._fail_lost_waiters()
-            self._write_entries([(entry, *self._record_for(entry)) for entry in entries])
+                self._roll_back_from(truncate_from)
+            if entries:
+                self._write_received(entries)
         except BadPayload as error:
             failure = OSError(errno.EBADMSG, str(error))
             self.fail(failure)
@@ -487,59 +544,54 @@ class RangeReplica(NumberedChain):
         except OSError as error:
             self.fail(error)
             raise
-        self._notify_written()
-        if not self._queue and not self._pending:
+        self._flusher.wrote(self._log_lsn)
+        if not self._queue:
             self._capture_if_due()
-        self._roll_if_due()
 
-    def _notify_written(self) -> None:
-        if self._uncommitted:
-            self._written_lsn = self._uncommitted[-1].lsn
-        written = [callback for lsn, callback in self._waiting_written if lsn <= self._written_lsn]
-        if written:
-            self._waiting_written = [one for one in self._waiting_written if one[0] > self._written_lsn]
-            if self.is_behind:
-                self.when_caught_up(written)
+    def _roll_back_from(self, index: int) -> None:
+        for record in self._truncate(index):
+            if record.closing is not None:
+                self._closing.uncommitted.pop()
+        self._lost.add(
+            self._uncommitted[-1].lsn if self._uncommitted else self.durable_lsn, self.appended_lsn
+        )
+
+    def _write_received(self, entries: Sequence[EntryLike]) -> None:
+        if entries[0].index != self._written_index + 1:
+            raise AssertionError(f"entry {entries[0].index} after {self._written_index}")
+        # A membership entry overtakes what its leader has queued, so it must not count as a later position.
+        step = int(self.appended_lsn == self._written_lsn)
+        lsn, term, now_ms = self._written_lsn, entries[0].term, self._scheduler.now_ms()
+        unwritten: list[Unwritten] = []
+        for entry in entries:
+            lsn += step
+            if entry.term != term:
+                self._write_entries(unwritten, term)
+                unwritten, term = [], entry.term
+            payload = entry.payload
+            content = decode(payload, term) if entry.kind == NORMAL else None
+            if isinstance(content, Batch):
+                record = self._follow(content, lsn, now_ms)
+                head, rest = payload[BATCH_AT:_REST_AT], content.data[ASSIGNED_BYTES:]
+                unwritten.append((record, head, rest, content.txn_seq, content.header.max_timestamp))
+                continue
+            record = Uncommitted(None, 0, 0, control_entry_size(payload), lsn)
+            if content is None:
+                unwritten.append((record, payload, b"", _FLAG_OF[entry.kind], 0))
+            elif isinstance(content, Roll):
+                self._write_entries([*unwritten, (record, payload, b"", ROLL_FLAG, 0)], term)
+                unwritten = []
+                self._active.file().drain()  # The child must never have entries while its parent lacks some.
+                self._roll_into(self._make_child(content, entry.index, term), content)
             else:
-                for callback in written:
-                    self._scheduler.call_soon(callback, None)
+                record.closing = content
+                self._closing.uncommitted.append(content)
+                unwritten.append((record, payload, b"", TRANSACTION_FLAG, 0))
+        self._write_entries(unwritten, term)
+        if step:
+            self.appended_lsn = self._written_lsn = lsn
 
-    def _roll_if_due(self) -> None:
-        segment = self._active
-        if segment.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
-            self.roll()
-
-    def _record_for(self, entry: EntryLike) -> tuple[Uncommitted, Content | None]:
-        """Return an entry's undo record and decoded content. This leader's own entries already have a record."""
-        pending = self._pending
-        if pending and pending[0].index == entry.index and pending[0].payload is entry.payload:
-            record = pending.popleft()
-            self._queued_bytes -= record.size
-            record.payload = b""
-            own = record.closing or decode(entry.payload, entry.term, check=False)
-            if isinstance(own, Roll):
-                self._roll_is_under_way = None
-            return record, own
-        if pending and pending[0].index <= entry.index:
-            # Another leader's entry has taken that index.
-            self._roll_back_pending()
-            self._fail_lost_waiters()
-        if entry.kind != NORMAL:
-            record = Uncommitted(None, 0, 0, control_entry_size(entry.payload))
-            self._count(record)
-            return record, None
-        content = decode(entry.payload, entry.term)
-        if isinstance(content, Roll):
-            record = Uncommitted(None, 0, 0, control_entry_size(entry.payload))
-            record.roll = Rolled(*self._footer_state())
-        elif isinstance(content, Batch):
-            record = self._follow(content)
-        else:
-            record = self._transaction_record(content, entry.payload)
-        self._count(record)
-        return record, content
-
-    def _follow(self, batch: Batch) -> Uncommitted:
+    def _follow(self, batch: Batch, lsn: int, now_ms: int) -> Uncommitted:
         """Apply a batch from the leader to the partition's end offset and producer state."""
         header = batch.header
         if not self.first <= batch.partition <= self.last:
@@ -549,102 +601,60 @@ class RangeReplica(NumberedChain):
             raise BadPayload(
                 f"partition {batch.partition} ends at {log.end_offset}, the batch begins at {header.base_offset}"
             )
-        record = Uncommitted(
-            log, header.base_offset, header.last_offset + 1, ENTRY_HEADER_BYTES + header.size_bytes
-        )
-        if header.producer_id >= 0:
-            record.has_producer = True
-            log.producers.update(header, header.base_offset, self._scheduler.now_ms())
-        if batch.txn_seq:
-            record.transaction = (header.producer_id, header.producer_epoch, batch.txn_seq)
-        log.end_offset = record.end_offset
-        return record
-
-    # Rollback.
-
-    def _roll_back_pending(self) -> None:
-        while self._pending:
-            self._roll_back_last()
-
-    def _roll_back_last(self) -> None:
-        record = self._pending.pop()
-        self._queued_bytes -= record.size
-        if record.roll is not None:
-            self._roll_is_under_way = None
-        record.roll_back()
-        self._entry_rolled_back(record)
-
-    def _entry_rolled_back(self, record: Uncommitted) -> None:
-        self._lost.add(record.after, self._appended_lsn)
-        if record.closing is not None:
-            self._closing.uncommitted.pop()
-
-    def _fail_lost_waiters(self) -> None:
-        """Fail the waiters whose positions were rolled back."""
-        lost = [callback for lsn, callback in self._waiting + self._waiting_written if lsn in self._lost]
-        self._waiting = [one for one in self._waiting if one[0] not in self._lost]
-        self._waiting_written = [one for one in self._waiting_written if one[0] not in self._lost]
-        for callback in lost:
-            self._scheduler.call_soon(callback, self._not_leading())
+        return Uncommitted.of_batch(log, header, batch.txn_seq, lsn, now_ms)
 
     # Committing.
+
+    def _durable_to(self, index: int) -> None:
+        if self._leader is not None and self._leader.commit_alone(index):
+            self.commit_to(index)
 
     def commit_to(self, index: int) -> None:
         """Commit all entries up to `index`. They must be written on this node but need not be durable here."""
         if index <= self._commit_index:
             return
         self._commit_index = index
-        moved: dict[PartitionLog, int] = {}
-        transactional: list[TransactionalBatch] = []
-        records = self._uncommitted
+        moved: dict[int, None] = {}
+        records, transactions = self._uncommitted, self.transactions
         while records and records[0].index <= index:
             record = records.popleft()
-            record.commit(self.transactions)
-            self._committed_lsn = record.lsn
+            record.commit(transactions)
+            self.durable_lsn = record.lsn
             if record.log is not None:
-                moved[record.log] = record.end_offset
-                if record.transaction is not None:
-                    place = record.log.partition, record.base_offset, record.end_offset - 1
-                    transactional.append(TransactionalBatch(*place, record.transaction))
+                moved[record.log.partition] = None
             elif record.closing is not None:
                 self._closing.uncommitted.popleft()
             elif record.roll is not None:
                 self._roll_committed(record.roll)
-        self._write_checkpoint()
-        self._seal_next()
-        if transactional and self._hooks.on_transactional is not None:
-            self._hooks.on_transactional(transactional)
-        if self.transactions.has_changes:
-            self._notify_transactions()
-        self._notify_progress(moved)
+                self._seal_next()
+        if self.leads and not self.has_committed_in_term:
+            self.has_committed_in_term = self.term_at(index) == self.term
+        if self._captured_index:
+            self._write_checkpoint()
+        hooks = self._hooks
+        if transactions.has_changes:
+            begun, resolved, released = transactions.take_changes()
+            if hooks.on_transactions is not None:
+                hooks.on_transactions(begun, resolved)
+            moved.update(dict.fromkeys(released))
+        if moved and hooks.on_progress is not None:
+            hooks.on_progress(moved)
         if self._waiting:
-            lsn = self._committed_lsn
-            reached = [callback for wanted, callback in self._waiting if wanted <= lsn]
-            self._waiting = [waiter for waiter in self._waiting if waiter[0] > lsn]
+            waiting, self._waiting, reached = self._waiting, [], []
+            for waiter in waiting:
+                if waiter[0] <= self.durable_lsn:
+                    reached.append(waiter[1])
+                else:
+                    self._waiting.append(waiter)
             notify_all_callbacks(self._scheduler, reached, None)
 
     # Shutdown.
 
-    @property
-    def would_miss_close_checkpoint(self) -> bool:
-        """Whether uncommitted entries would keep `close` from writing a checkpoint that the next start needs."""
-        return self._wants_close_checkpoint() and not self._may_checkpoint()
-
-    def _may_checkpoint(self) -> bool:
-        return not self._uncommitted and not self._pending
-
-    def _drop_queued(self, error: KafkaError) -> None:
-        super()._drop_queued(error)
-        self._propose = None
-        self._queue = {}
-        self._closing.take_queued()
-        self._refuse_waiting(error)
+    def _stop(self, error: KafkaError) -> list[Outcome]:
+        self._end_leadership(error)
+        return super()._stop(error)
 
     def close(self) -> None:
-        """Roll back the queued batches, then close as `RangeChain.close` does."""
+        """Roll back the queued entries, then close as `ChainWriter.close` does."""
         self.stop_leading()
         super().close()
-
-
-def _has_producer(rest: bytes | memoryview) -> bool:
-    return not rest[_PRODUCER_ID_AT] & 0x80

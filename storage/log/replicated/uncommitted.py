@@ -9,14 +9,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import msgpack
 from msgspec import Struct
 
+from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
 from storage.log.transactions import AbortedRange, RangeTransactions
+from storage.segment.format import ENTRY_HEADER_BYTES
 from storage.segment.index import NO_OFFSETS, Undo
-from storage.segment.payloads import BadPayload, ForgetSequences, Outcomes, Prepare, TransactionEntry
-from storage.segment.producers import RevocableProducerStates
+from storage.segment.payloads import Outcomes, Prepare, TxnKey
+from storage.segment.producers import ProducerState
 from storage.segment.segment_file import Segment
+from wire.records.batch import BatchHeader
 
 
 class Uncommitted(Struct, eq=False):
@@ -28,37 +32,36 @@ class Uncommitted(Struct, eq=False):
     end_offset: int
     size: int
     """The entry's size in the file."""
-    has_producer: bool = False
-    transaction: tuple[int, int, int] | None = None
-    """(producer id, epoch, txn_seq) if the batch is transactional."""
-    index: int = 0
-    """0 until Raft assigns one, which on a leader is after the offsets."""
-    after: int = 0
     lsn: int = 0
-    """The append positions before and after this entry. Within a proposal, only the last entry advances `lsn`."""
-    payload: bytes = b""
-    """Kept until the entry is written, so that the leader can recognize its own proposal."""
+    """The append position that this entry's commit reaches. Within a proposal, only the last entry advances it."""
+    producer_id: int = -1
+    producer_before: ProducerState | None = None
+    transaction: TxnKey | None = None
+    index: int = 0
+    """0 until the entry is written."""
     segment: Segment | None = None
     position: int = 0
-    undo: Undo = (False, False, 0, False, NO_OFFSETS)
+    undo: Undo = (0, 0, 0, False, NO_OFFSETS)
     roll: Rolled | None = None
     closing: Prepare | Outcomes | None = None
     term: int = 0
     """Set for a control entry, once it is written."""
-    forgotten: Sequence[PartitionLog] = ()
-    """The partitions in which a `ForgetSequences` entry removed a producer's state."""
 
-    def take_effect(self, entry: TransactionEntry, partitions: Sequence[PartitionLog]) -> None:
-        """Apply the part of a transaction entry that does not wait for its commit. Raises BadPayload."""
-        if not isinstance(entry, ForgetSequences):
-            self.closing = entry
-            return
-        first = partitions[0].partition
-        if not all(0 <= partition - first < len(partitions) for partition in entry.partitions):
-            raise BadPayload(f"an entry names partitions {entry.partitions}, which are not all in this range")
-        self.forgotten = [partitions[partition - first] for partition in entry.partitions]
-        for log in self.forgotten:
-            revocable(log).forget_revocably(entry.producer_id)
+    @staticmethod
+    def of_batch(log: PartitionLog, header: BatchHeader, txn_seq: int, lsn: int, now_ms: int) -> Uncommitted:
+        """Apply a batch that already has its offsets to the partition's end offset and producer state."""
+        base_offset, producer_id = header.base_offset, header.producer_id
+        log.end_offset = end_offset = base_offset + header.last_offset_delta + 1
+        return Uncommitted(
+            log,
+            base_offset,
+            end_offset,
+            ENTRY_HEADER_BYTES + header.size_bytes,
+            lsn,
+            producer_id,
+            log.producers.update(header, base_offset, now_ms) if producer_id >= 0 else None,
+            (producer_id, header.producer_epoch, txn_seq) if txn_seq else None,
+        )
 
     def apply_to(self, transactions: RangeTransactions) -> Sequence[AbortedRange]:
         """Pass this entry to `transactions` as committed, and return the offset ranges that it aborts."""
@@ -73,43 +76,42 @@ class Uncommitted(Struct, eq=False):
 
     def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
         """Add the entry to the segment's index, just before it is written at `position`."""
-        self.segment, self.position = segment, position
-        segment.entries += 1
+        self.segment = segment
+        self.position = position
         log = self.log
         if log is None:
             self.term = term
             return
         index = segment.indexes.get(log.partition)
-        if index is None:
+        if index is None or not index.runs:
             index = segment.index_of(log.partition, self.base_offset)
-        if not index.runs:
             log.add_index(index)
-        terms = len(index.epochs)
-        before = index.max_timestamp, index.has_untimed, index.transactional
-        began_run = index.add(
-            self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes
+        self.undo = (
+            index.runs,
+            len(index.epochs),
+            index.max_timestamp,
+            index.has_untimed,
+            index.transactional,
         )
-        segment.runs += began_run
+        if index.add(self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes):
+            segment.runs += 1
         if self.transaction is not None:
             index.mark_transactional(self.base_offset, self.end_offset)
-        self.undo = (began_run, len(index.epochs) > terms, *before)
 
     def roll_back(self) -> None:
         """Roll back this entry, which must be the newest of its partition and of its file."""
         log = self.log
         if log is None:
-            for partition in self.forgotten:
-                revocable(partition).revoke()
             return
         log.end_offset = self.base_offset
-        if self.has_producer:
-            revocable(log).revoke()
+        if self.producer_id >= 0:
+            log.producers.revert(self.producer_id, self.producer_before)
         segment = self.segment
         if segment is None:
             return
         index = segment.indexes[log.partition]
+        segment.runs -= index.runs - self.undo[0]
         index.roll_back(self.base_offset, self.size, self.undo)
-        segment.runs -= self.undo[0]
         if not index.runs:
             log.roll_back_index()
             del segment.indexes[log.partition]
@@ -120,19 +122,15 @@ class Uncommitted(Struct, eq=False):
         assert segment is not None
         segment.committed_end = self.position + self.size
         log = self.log
-        if log is None:
-            if self.closing is not None:
-                segment.add_aborted(transactions.apply(self.closing, self.term))
-            elif self.roll is not None:
-                segment.unresolved = transactions.snapshot()
-            for partition in self.forgotten:
-                revocable(partition).committed()
-            return
-        if self.transaction is not None:
-            transactions.add_batch(self.transaction, log.partition, self.base_offset, self.end_offset - 1)
-        log.high_watermark = self.end_offset
-        if self.has_producer:
-            revocable(log).committed()
+        if log is not None:
+            if self.transaction is not None:
+                transactions.add_batch(self.transaction, log.partition, self.base_offset, self.end_offset - 1)
+            log.high_watermark = self.end_offset
+        elif self.closing is not None:
+            if aborted := transactions.apply(self.closing, self.term):
+                segment.add_aborted(aborted)
+        elif self.roll is not None:
+            segment.unresolved = transactions.snapshot()
 
 
 class Rolled:
@@ -140,18 +138,12 @@ class Rolled:
 
     __slots__ = ("committed", "ends", "producers", "segments")
 
-    def __init__(self, ends: dict[int, int], producers: bytes) -> None:
+    def __init__(self, partitions: Sequence[PartitionLog]) -> None:
+        """`partitions` must have applied all entries before the roll, and no others."""
         self.segments: tuple[Segment, Segment]
-        """(parent, child), set when the roll entry is written."""
-        self.ends = ends
+        """(parent, child)"""
+        self.ends = {log.partition: log.end_offset for log in partitions if log.end_offset}
         """The end offset of each non-empty partition at the roll, for the footer."""
-        self.producers = producers
+        self.producers: bytes = msgpack.packb(producers_snapshot(partitions))
         """The encoded producer snapshot at the roll."""
         self.committed = False
-
-
-def revocable(log: PartitionLog) -> RevocableProducerStates:
-    """Return a replicated partition's producer states, which support undo."""
-    producers = log.producers
-    assert isinstance(producers, RevocableProducerStates)
-    return producers

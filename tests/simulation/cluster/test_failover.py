@@ -199,10 +199,10 @@ def test_batch_that_raft_refuses_while_its_request_is_paused_is_not_acknowledged
     _, more = producer.to_write(second, [b"taken"], producer.take(second, [b"taken"]))
     fields["topic_data"] += more["topic_data"]
     group = cluster.members[scene.leader].host.groups[scene.group]
-    propose = Mock(wraps=group.propose, side_effect=[NotNow("full"), DEFAULT])
+    propose = Mock(wraps=group.propose_written, side_effect=[NotNow("full"), DEFAULT])
     with (
         patch.object(produce, "PARTITION_COST_US", produce.BUDGET_US),
-        patch.object(group, "propose", propose),
+        patch.object(group, "propose_written", propose),
     ):
         answer = cluster.ask(scene.leader, ApiKey.PRODUCE, version, **fields)
     assert propose.call_count == 2

@@ -22,9 +22,9 @@ class Mutant:
 
 def _acknowledge_before_flush() -> list[Change]:
     """An `acks=all` write is acknowledged before its flush (violates D1)."""
-    from storage.log.range_log import RangeLog
+    from storage.log.replicated.replica import RangeReplica
 
-    return [(RangeLog, "when_durable", lambda self, lsn, callback: self.when_written(callback))]
+    return [(RangeReplica, "when_durable", lambda self, lsn, callback: self.when_written(callback))]
 
 
 def _commit_without_logs() -> list[Change]:
@@ -86,8 +86,8 @@ def _watermark_before_flush() -> list[Change]:
 
     def hasty(self: Any) -> None:
         write_out(self)
-        for log, end in self._written_ends.items():
-            log.high_watermark = end
+        for log in self._partitions:
+            log.high_watermark = log.end_offset
 
     return [(*fault_point("log.write-queued"), hasty)]
 

@@ -10,9 +10,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from storage.log.flush_round import FlushRound
 from storage.log.range_log import RangeLog
 from storage.recovery.range_recovery import Recovery
+
+from storage.log.flush_round import FlushRound
 from txn.coordinator import end_txn, recovery, resolution
 from txn.core import commit_protocol
 from txn.multi_producer import transactions

@@ -9,7 +9,7 @@ import contextlib
 import inspect
 import sys
 import textwrap
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -17,8 +17,9 @@ from broker.replicas.raft.range_fetch import SegmentFetch
 from broker.replicas.raft.range_restore import RangeRestore
 from raftish.core.log import RaftLog
 from storage.log.replicated import install_snapshot, log_start
+from storage.log.replicated.chain_writer import ChainWriter
 from storage.log.replicated.log_start import SegmentDeleter
-from storage.log.replicated.numbered_chain import NumberedChain
+from storage.log.replicated.range_chain import RangeChain
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.numbering import Numbering
@@ -58,10 +59,10 @@ MUTANTS = [
         "the high watermark advances with the local flush",
         (
             (
-                NumberedChain,
+                ChainWriter,
                 "_flushed",
-                "super()._flushed(error)",
-                "super()._flushed(error)\n"
+                "self._durable_to(index)",
+                "self._durable_to(index)\n"
                 "    for log in self._partitions:\n"
                 "        log.high_watermark = log.end_offset",
             ),
@@ -70,7 +71,7 @@ MUTANTS = [
     ),
     Mutant(
         "a truncation does not restore producer state",
-        ((Uncommitted, "roll_back", "revocable(log).revoke()", "revocable(log).replaced.pop()"),),
+        ((Uncommitted, "roll_back", "log.producers.revert(self.producer_id, self.producer_before)", "pass"),),
         5,
     ),
     Mutant(
@@ -94,24 +95,24 @@ MUTANTS = [
         "followers keep writing to a rolled segment",
         (
             (
-                NumberedChain,
-                "_write_entries",
-                "if isinstance(content, Roll):",
-                "if isinstance(content, Roll) and self.leads:",
+                RangeReplica,
+                "_write_received",
+                "self._roll_into(self._make_child(content, entry.index, term), content)",
+                "pass",
             ),
         ),
         0,
     ),
     Mutant(
         "the first entry of a segment is looked up in the previous segment",
-        ((NumberedChain, "_segment_of", "self._numbered, index,", "self._numbered, index - 1,"),),
+        ((RangeChain, "_segment_of", "self._numbered, index,", "self._numbered, index - 1,"),),
         0,
     ),
     Mutant(
         "a producer is acknowledged although its entry was truncated",
         (
-            (RangeReplica, "stop_leading", "self._refuse_waiting(self._not_leading())", "pass"),
-            (RangeReplica, "_entry_rolled_back", "self._lost.add(record.after, self._appended_lsn)", "pass"),
+            (RangeReplica, "_end_leadership", "waiting, self._waiting = self._waiting, []", "waiting = []"),
+            (RangeReplica, "_roll_back_from", "self._lost.add(", "max("),
         ),
         15,
     ),
@@ -119,7 +120,7 @@ MUTANTS = [
         "the durable watermark covers uncommitted entries",
         (
             (
-                NumberedChain,
+                ChainWriter,
                 "_write_entries",
                 "min(segment.durable_end, segment.committed_end)",
                 "segment.durable_end",
@@ -130,30 +131,30 @@ MUTANTS = [
     ),
     Mutant(
         "the name of a child is not flushed",
-        ((NumberedChain, "_roll_into", "self._folder_is_new = True", "pass"),),
+        ((ChainWriter, "_roll_into", "self._folder_is_new = True", "pass"),),
         1,
     ),
     Mutant(
         "a child outlives the truncation of its roll",
-        ((NumberedChain, "_drop_child", "self._disk.remove(child.path)", "pass"),),
+        ((ChainWriter, "_drop_child", "self._disk.remove(child.path)", "pass"),),
         5,
     ),
     Mutant(
         "a segment gets its footer before its roll is committed",
         (
-            (NumberedChain, "_seal_next", "or not self._rolled[0].committed", ""),
+            (ChainWriter, "_seal_next", "or not self._rolled[0].committed", ""),
             (
-                NumberedChain,
+                ChainWriter,
                 "_flushed",
-                "super()._flushed(error)",
-                "super()._flushed(error)\n    self._seal_next()",
+                "self._durable_to(index)",
+                "self._durable_to(index)\n    self._seal_next()",
             ),
         ),
         3,
     ),
     Mutant(
         "a flush in progress counts for entries written after a truncation",
-        ((NumberedChain, "_truncate", "self._round.cut(segment, cut_at)", "pass"),),
+        ((ChainWriter, "_truncate", "self._round.cut(segment, cut_at)", "pass"),),
         30,
         on_a_disk=True,
     ),
@@ -161,7 +162,7 @@ MUTANTS = [
         "a checkpoint covers uncommitted entries",
         (
             (
-                NumberedChain,
+                ChainWriter,
                 "_write_checkpoint",
                 "self._captured_index <= self._commit_index and ",
                 "",
@@ -212,8 +213,8 @@ MUTANTS = [
             (
                 install_snapshot,
                 "_make_child",
-                "child = make_child(disk, identity, segment, roll, entry, config, cache)",
-                "child = make_child(disk, identity, segment, roll, replace(entry, index=last + 1), config, cache)",
+                "child = make_child(disk, identity, segment, roll, entry.index, entry.term, config, cache)",
+                "child = make_child(disk, identity, segment, roll, last + 1, entry.term, config, cache)",
             ),
         ),
         4,
@@ -255,12 +256,7 @@ def planted(mutant):
             original = getattr(owner, method)
             source = textwrap.dedent(inspect.getsource(original))
             assert source.count(old) == 1, f"{owner.__name__}.{method} must contain {old!r} exactly once"
-            if "super()" in source:
-                source = source.replace("super()", f"super({owner.__name__}, self)")
-                new = new.replace("super()", f"super({owner.__name__}, self)")
-                old = old.replace("super()", f"super({owner.__name__}, self)")
             scope = dict(sys.modules[getattr(owner, "__module__", owner.__name__)].__dict__)
-            scope.setdefault("replace", replace)
             exec(
                 compile("from __future__ import annotations\n" + source.replace(old, new), method, "exec"),
                 scope,

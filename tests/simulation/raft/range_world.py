@@ -19,6 +19,7 @@ from raftish.core.config import Config
 from raftish.core.entries import Entry, HardState
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.messages import AppendRequest
+from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
 from raftish.host.host import Host
@@ -157,10 +158,7 @@ class World:
         return self.segment_ids
 
     def hooks(self):
-        def publish(event, done):
-            raise AssertionError("a replica rolls by entries")
-
-        return RangeHooks(self.allocate, publish)
+        return RangeHooks(self.allocate)
 
     def create(self, node):
         made = []
@@ -226,7 +224,7 @@ class World:
         return counted
 
     def _watch(self, node, raft):
-        take_output, persisted = raft.take_output, raft.persisted
+        take_output, persisted, take_for_driver = raft.take_output, raft.persisted, raft.log.take_for_driver
         node.heard.clear()
 
         def taken():
@@ -249,7 +247,14 @@ class World:
                 node.device.settle(count)
             persisted(seq, now_ms)
 
-        raft.take_output, raft.persisted = taken, settled
+        def written_by_leader():
+            entries = take_for_driver()
+            output = Output(seq=raft.outbox._next_seq, entries=tuple(entries), commit=raft.commit)
+            self.checker.output(node.name, raft, output, node.clock.monotonic_ms())
+            node.device.pending.append(output)
+            return entries
+
+        raft.take_output, raft.persisted, raft.log.take_for_driver = taken, settled, written_by_leader
 
     def _recovered(self, node, replica, hard_state):
         """Check that the recovered log is a prefix of the log at some moment since the last flush."""
@@ -365,7 +370,7 @@ class World:
     def check_against_files(self, node):
         """Check that the replica's in-memory state equals the result of scanning its files."""
         replica = node.replica
-        if replica._queue or replica._pending or replica.state != "OPEN":
+        if replica._queue or replica.state != "OPEN":
             return
         identity = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1, ANY_TERM)
         scan = ReplicaRecovery(node.disk, identity, self.log, SegmentCache(), self.scheduler.now_ms())
@@ -437,7 +442,7 @@ class World:
             node.awake
             and node.replica.last_index == last == node.replica.commit_index
             and not node.device.pending
-            and node.replica._roller.state == "IDLE"
+            and node.replica._sealer.state == "IDLE"
             and not node.replica._rolled
             for node in self.nodes.values()
         )

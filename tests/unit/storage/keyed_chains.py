@@ -179,5 +179,6 @@ class KeyedRange:
         self.settle()
 
     def settle(self) -> None:
+        self.replica.when_all_durable(lambda error: None)
         self.replica.commit_to(self.replica.last_index)
         self.scheduler.advance(500)

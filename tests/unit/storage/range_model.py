@@ -1,4 +1,4 @@
-"""A harness for range log tests, with the log's owner, clients and an auditor in virtual time.
+"""A harness for range log tests, with a sole voter's replica, clients and an auditor in virtual time.
 
 The auditor records every appended batch and whether it was reported durable, and compares the log with that record
 after each crash.
@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from storage.log.range_log import RangeLog
+from storage.log.replicated.replica import RangeReplica
 from storage.recovery.chain_scan import RecoveryReport
-from storage.recovery.range_recovery import create_range, open_ranges
+from storage.recovery.replica_recovery import create_replica, open_replica
 from storage.segment.cache import SegmentCache
-from storage.segment.layout import Appended, LogConfig, RollEvent, SegmentInfo
+from storage.segment.layout import Appended, LogConfig, RangeHooks
 from tests.support.sim.disk import PowerCut, SimDisk
 from tests.support.sim.loop import SimScheduler
 from wire.records.batch import TRANSACTIONAL_BIT, BatchHeader, parse_header, validate_produced
@@ -60,13 +60,32 @@ def make_batch(
     return validate_produced(batch), batch
 
 
-def open_range(
-    disk: SimDisk, scheduler: Any, *, first: int, last: int, **arguments: Any
-) -> tuple[RangeLog, RecoveryReport]:
-    """Open the range of a topic that has only one."""
-    (log,), report = open_ranges(disk, scheduler, **arguments)
-    assert (log.first, log.last) == (first, last)
-    return log, report
+class SoleVoter:
+    """The `Leader` of a group without other members."""
+
+    is_alone = True
+
+    def append_alone(self, count: int) -> bool:
+        return True
+
+    def commit_alone(self, index: int) -> bool:
+        return True
+
+    def propose(self, payloads: Any, linger_ms: float) -> bool:
+        raise AssertionError("a sole voter replicates nothing")
+
+    def barrier(self, done: Any) -> None:
+        raise AssertionError("a sole voter needs no barrier")
+
+    def flush_now(self) -> None:
+        pass
+
+
+def lead_alone(log: RangeReplica, term: int) -> RangeReplica:
+    """Commit what recovery has flushed, as the no-op of a sole voter's new term would, and accept appends."""
+    log.commit_to(log.last_index)
+    log.begin_leading(term, SoleVoter())
+    return log
 
 
 @dataclass
@@ -84,22 +103,19 @@ class Stored:
 
 @dataclass
 class Owner:
-    """Holds the durable layout of one range, and the log that currently serves it."""
+    """Holds the disk of one range, and the log that currently serves it."""
 
     seed: int = 0
     partitions: int = 3
     config: LogConfig = SMALL
     max_flush_ms: float = 4.0
-    max_publish_ms: float = 6.0
 
     def __post_init__(self) -> None:
         self.random = random.Random(self.seed)
         self.scheduler = SimScheduler(seed=self.seed)
         self.disk = SimDisk(self.scheduler, flush_delay_ms=self._flush_delay)
-        self.layout: list[SegmentInfo] = []
-        self.next_segment_id = 1
         self.term = 0
-        self.log: RangeLog = None  # type: ignore[assignment]
+        self.log: RangeReplica = None  # type: ignore[assignment]
         self.report = RecoveryReport()
         self.cache = SegmentCache(max_files=2, max_runs=50)
         self.batches: list[list[Stored]] = [[] for _ in range(self.partitions)]
@@ -109,32 +125,12 @@ class Owner:
         self.progress: list[int] = []
         self.sealed: dict[int, dict[int, int]] = {}
         self.failures: list[Any] = []
-        self.publishing: list[RollEvent] = []
         self.sequences: dict[tuple[int, int], tuple[int, int]] = {}
 
     def _flush_delay(self, path: str) -> float:
         return self.random.uniform(0.0, self.max_flush_ms)
 
     # The owner's side of the log.
-
-    def allocate(self) -> int:
-        self.next_segment_id += 1
-        return self.next_segment_id
-
-    def publish(self, event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-        self.publishing.append(event)
-
-        def durable() -> None:
-            if event in self.publishing:
-                self.publishing.remove(event)
-                self._take_over(event)
-                done(None)
-
-        self.scheduler.call_later(self.random.uniform(0, self.max_publish_ms), durable)
-
-    def _take_over(self, event: RollEvent) -> None:
-        last = self.partitions - 1
-        self.layout.append(SegmentInfo(event.child_id, 0, last, "ACTIVE", (event.parent_id,)))
 
     def on_progress(self, partitions: Iterable[int]) -> None:
         for partition in partitions:
@@ -145,47 +141,39 @@ class Owner:
 
     def on_sealed(self, segment_id: int, ends: dict[int, int]) -> None:
         self.sealed[segment_id] = ends
-        # The layout records this unless a crash comes first.
-        if self.random.random() < 0.7:
-            for number, info in enumerate(self.layout):
-                if info.segment_id == segment_id:
-                    self.layout[number] = SegmentInfo(
-                        segment_id, info.first, info.last, "SEALED", info.parents, None, dict(ends)
-                    )
 
-    def hooks(self) -> dict[str, Any]:
+    def arguments(self) -> dict[str, Any]:
         return {
             "directory": DIRECTORY,
             "topic_id": TOPIC,
             "first": 0,
             "last": self.partitions - 1,
-            "term": self.term,
-            "allocate_segment_id": self.allocate,
-            "publish": self.publish,
-            "on_progress": self.on_progress,
-            "on_sealed": self.on_sealed,
-            "on_failed": self.failures.append,
+            "hooks": RangeHooks(
+                lambda: self.log.active.segment_id + 1, self.on_progress, self.on_sealed, self.failures.append
+            ),
             "config": self.config,
             "cache": self.cache,
         }
 
-    def create(self) -> RangeLog:
+    def create(self, **more: Any) -> RangeReplica:
         self.term += 1
-        made: list[tuple[RangeLog | None, OSError | None]] = []
-        create_range(
+        made: list[tuple[RangeReplica | None, OSError | None]] = []
+        create_replica(
             self.disk,
             self.scheduler,
             lambda log, error: made.append((log, error)),
             segment_id=1,
-            **self.hooks(),
+            created_ms=self.scheduler.now_ms(),
+            members=b"alone",
+            **self.arguments(),
+            **more,
         )
         self.scheduler.run_until(lambda: bool(made))
         log, error = made[0]
         assert error is None
         assert log is not None
         self.log = log
-        self.layout.append(SegmentInfo(1, 0, self.partitions - 1, "ACTIVE"))
-        return log
+        return lead_alone(log, self.term)
 
     # Clients.
 
@@ -284,11 +272,9 @@ class Owner:
         """Return a copy of the owner, to try a different crash outcome on the same disk."""
         other = copy.copy(self)
         other.random = random.Random(seed)
-        other.layout = list(self.layout)
         other.batches = [[copy.copy(batch) for batch in batches] for batches in self.batches]
         other.promised = list(self.promised)
         other.sequences = dict(self.sequences)
-        other.publishing = list(self.publishing)
         return other
 
     def power_cut(self, seed: int, *, keep: str = "random") -> None:
@@ -298,19 +284,15 @@ class Owner:
         self._end_of_life(self.disk.kill())
 
     def _end_of_life(self, disk: SimDisk) -> None:
-        # A layout change in flight may or may not have become durable.
-        for event in self.publishing:
-            if self.random.random() < 0.5:
-                self._take_over(event)
-        self.publishing.clear()
         self.scheduler = disk.scheduler = SimScheduler(seed=self.random.random().__hash__())
         self.disk = disk
         self.cache = SegmentCache(max_files=2, max_runs=50)
 
-    def open(self) -> RangeLog:
+    def open(self, **more: Any) -> RangeReplica:
         self.term += 1
-        self.log, self.report = open_range(self.disk, self.scheduler, segments=self.layout, **self.hooks())
-        return self.log
+        self.log, self.report = open_replica(self.disk, self.scheduler, **self.arguments(), **more)
+        assert not [path for path in self.disk.unflushed() if path.endswith(".seg")]
+        return lead_alone(self.log, self.term)
 
     def recover(self, *, killed: bool = False, interruptions: int = 0, seed: int = 0) -> None:
         """Reopen the log, with `interruptions` power cuts during recovery, and audit it. Permitted losses are
@@ -333,7 +315,6 @@ class Owner:
     # The auditor.
 
     def audit(self, *, killed: bool = False) -> None:
-        assert not [path for path in self.disk.unflushed() if path.endswith(".seg")]
         for partition in range(self.partitions):
             log = self.log.partition(partition)
             batches = self.batches[partition]
@@ -408,35 +389,24 @@ class Owner:
             self.sequences[partition, producer_id] = (header.last_sequence + 1, header.producer_epoch)
 
 
-class HandOwner(Owner):
-    """Publishes a layout when the test says so."""
-
-    asked: list[tuple[RollEvent, Callable[[OSError | None], None]]]
-
-    def publish(self, event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-        self.asked.append((event, done))
-
-    def answer(self, error: OSError | None = None) -> None:
-        event, done = self.asked.pop()
-        if error is None:
-            self._take_over(event)
-        done(error)
-
-
-def hand_owner(config: LogConfig = SMALL) -> HandOwner:
-    owner = HandOwner(config=config, max_flush_ms=0.0)
-    owner.asked = []
+def quick_owner(config: LogConfig = SMALL) -> Owner:
+    """Return an owner with a new log whose flushes take no time."""
+    owner = Owner(config=config, max_flush_ms=0.0)
     owner.create()
     return owner
 
 
-def fill(owner: Owner, until: Callable[[], bool]) -> None:
-    number = 0
-    while not until():
-        owner.append(number % 3, b"x" * 100)
+def fill(owner: Owner, until: Callable[[], bool] | None = None) -> None:
+    """Append until `until`, by default until the log rolls. No flush of the last append has ended on return."""
+    active = owner.log.active
+    until = until or (lambda: owner.log.active is not active)
+    for number in range(1000):
         owner.scheduler.run_ready()
-        number += 1
-        assert number < 1000
+        owner.append(number % 3, b"x" * 100)
+        owner.scheduler.run_iteration()
+        if until():
+            return
+    raise AssertionError("the condition was never met")
 
 
 @dataclass
@@ -444,7 +414,6 @@ class Crashes:
     """Counters with which a test checks that it reached the cases that it targets."""
 
     cuts: int = 0
-    sealed: int = 0
     orphans: int = 0
     checkpoints: int = 0
     lost: int = 0
@@ -453,7 +422,6 @@ class Crashes:
 
     def count(self, report: RecoveryReport) -> None:
         self.cuts += len(report.cuts)
-        self.sealed += len(report.sealed)
         self.orphans += len(report.orphans_removed)
         self.checkpoints += report.checkpoints_used
         self.entries += report.entries_scanned

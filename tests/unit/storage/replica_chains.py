@@ -54,6 +54,7 @@ class Chain:
         self.replica.write(None, [Entry(1, index, NORMAL, encode_roll(Roll(child_id, 100 + index)))])
 
     def settle(self) -> None:
+        self.replica.when_all_durable(lambda error: None)
         self.replica.commit_to(self.replica.last_index)
         self.scheduler.advance(500)
 

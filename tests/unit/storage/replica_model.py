@@ -51,13 +51,10 @@ def open_one(disk: SimDisk, scheduler: Any, config: LogConfig = SMALL, **more: A
 
 
 def hooks(**more: Any) -> RangeHooks:
-    def publish(*_: Any) -> None:
-        raise AssertionError("a replica rolls by entries")
-
     def allocate() -> int:
         raise AssertionError("only a leader needs ids")
 
-    return RangeHooks(more.pop("allocate", allocate), publish, **more)
+    return RangeHooks(more.pop("allocate", allocate), **more)
 
 
 def create(disk: SimDisk, scheduler: SimScheduler, config: LogConfig = SMALL, **more: Any) -> RangeReplica:

@@ -18,7 +18,6 @@ from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import ANCESTORS_NAME
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import (
-    ForgetSequences,
     Outcomes,
     Prepare,
     Roll,
@@ -46,7 +45,7 @@ class Write(NamedTuple):
     offset: int
 
 
-Event = Write | Prepare | Outcomes | ForgetSequences | Roll
+Event = Write | Prepare | Outcomes | Roll
 
 
 @dataclass
@@ -78,8 +77,6 @@ class Replay:
                     self.votes.pop(key, None)
                     for offset in self.writes.pop(key, ()):
                         self.aborted[offset] = key[0], key in event.aborted
-            elif isinstance(event, ForgetSequences) and partition in event.partitions:
-                self.producers.discard(event.producer_id)
         return self
 
     def vote(self, key: TxnKey, joined_term: int) -> int | None:
@@ -137,11 +134,9 @@ class TransactionWorld:
         elif draw < 0.70:
             losses = tuple((partition, partition, rng.randint(0, self.term)) for partition in one.partitions)
             event = Prepare(losses, rng.sample(KEYS, 2))
-        elif draw < 0.88:
+        elif draw < 0.92:
             keys, cut = rng.sample(KEYS, 2), rng.randint(0, 2)
             event = Outcomes(keys[:cut], keys[cut:])
-        elif draw < 0.92:
-            event = ForgetSequences(rng.choice(KEYS)[0], [rng.choice(one.partitions)])
         else:
             event = self._roll()
         self._append(one, event)
@@ -164,6 +159,7 @@ class TransactionWorld:
             payload = encode_roll(event) if isinstance(event, Roll) else encode_transaction_entry(event)
         one.events.append((self.term, event))
         one.replica.write(None, [Entry(self.term, len(one.events), NORMAL, payload)])
+        one.replica.when_all_durable(lambda error: None)
 
     def commit_some(self, one: Range) -> None:
         one.commit = self.rng.randint(one.commit, len(one.events))

@@ -14,7 +14,7 @@ from broker.replicas.retention.cleanup_log import ReplicaLog
 from storage.cleanup import compaction_rewrite, replica_compaction
 from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import SnapshotStaging
-from storage.log.replicated.numbered_chain import NumberedChain
+from storage.log.replicated.range_chain import RangeChain
 from storage.segment.format import HeaderBlock
 from tests.simulation.cluster.harness.sim_compaction import run, run_with_reshapes
 from tests.simulation.detection import Planted, survey
@@ -36,7 +36,7 @@ def compacts_open_transactions() -> Iterator[None]:
 def serves_compacted_segments_to_raft() -> Iterator[None]:
     """Raft reads its entries from segments that compaction has rewritten."""
 
-    def all_of_them(chain: NumberedChain) -> None:
+    def all_of_them(chain: RangeChain) -> None:
         chain._numbered[:] = [one for one in chain._segments if one.numbering is not None]
 
     with mock.patch.object(*fault_point("replica.segments-in-raft-log"), all_of_them):

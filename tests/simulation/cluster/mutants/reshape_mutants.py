@@ -8,7 +8,7 @@ from broker.metadata import succession
 from broker.metadata.records import directory
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Parent
-from storage.log.replicated.numbered_chain import NumberedChain
+from storage.log.replicated.range_chain import RangeChain
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.segment_file import Segment
 from tests.support.fault_points import fault_point
@@ -28,7 +28,7 @@ def begins_from_parents_that_have_not_ended():
         sealed = [one for one in self._segments if one.state == "SEALED"]
         return Parent((self.first, self.last), sealed, self.ancestry, ends, self.names) if sealed else None
 
-    return patch.object(NumberedChain, "as_parent", mutant)
+    return patch.object(RangeChain, "as_parent", mutant)
 
 
 def succeeds_parents_that_have_not_ended():

@@ -65,8 +65,10 @@ def test_waiter_for_queued_data_waits_for_its_write() -> None:
 def test_unwaited_bytes_are_flushed_after_the_linger() -> None:
     owner = FakeOwner(linger_ms=20)
     owner.flusher.wrote(10)
+    owner.flusher.linger()
     owner.scheduler.advance(19)
     owner.flusher.wrote(15)
+    owner.flusher.linger()
     assert owner.rounds == 0
     owner.scheduler.advance(2)
     assert owner.rounds == 1
@@ -79,11 +81,15 @@ def test_unwaited_bytes_are_flushed_after_the_linger() -> None:
 def test_linger_restarts_after_a_round_that_missed_bytes() -> None:
     owner = FakeOwner(linger_ms=20)
     owner.flusher.wrote(10)
+    owner.flusher.linger()
     owner.flusher.request(10)
+    owner.scheduler.advance(5)
     owner.flusher.wrote(20)
+    owner.flusher.linger()
     owner.end_round()
+    owner.scheduler.advance(19)
     assert owner.rounds == 1
-    owner.scheduler.advance(21)
+    owner.scheduler.advance(2)
     assert owner.rounds == 2
 
 

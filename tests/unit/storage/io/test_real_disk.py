@@ -20,10 +20,11 @@ from storage.io.clock import Timer
 from storage.io.disk import Disk
 from storage.io.real_disk import LockHeld, RealDisk
 from storage.io.real_file import IOV_MAX, RealFile
-from storage.log.range_log import RangeLog
-from storage.recovery.range_recovery import create_range
-from storage.segment.layout import LogConfig, RollEvent, SegmentInfo
-from tests.unit.storage.range_model import make_batch, open_range
+from storage.log.replicated.replica import RangeReplica
+from storage.recovery.replica_recovery import create_replica, open_replica
+from storage.segment.files import delete_files
+from storage.segment.layout import LogConfig, RangeHooks
+from tests.unit.storage.range_model import lead_alone, make_batch
 
 
 class Loop:
@@ -333,40 +334,45 @@ class LoopScheduler:
 
 
 async def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
-    layout = [SegmentInfo(1, 0, 1, "ACTIVE")]
     sealed: list[int] = []
+    ids = [1]
 
-    def publish(event: RollEvent, done: Callable[[OSError | None], None]) -> None:
-        layout.append(SegmentInfo(event.child_id, 0, 1, "ACTIVE", (event.parent_id,)))
-        asyncio.get_running_loop().call_soon(done, None)
+    def allocate() -> int:
+        ids.append(ids[-1] + 1)
+        return ids[-1]
 
     arguments: dict[str, Any] = {
         "directory": "topics/a",
         "topic_id": uuid.UUID(int=1),
         "first": 0,
         "last": 1,
-        "allocate_segment_id": lambda: layout[-1].segment_id + 1,
-        "publish": publish,
-        "on_sealed": lambda segment_id, ends: sealed.append(segment_id),
+        "hooks": RangeHooks(allocate, on_sealed=lambda segment_id, ends: sealed.append(segment_id)),
         "config": LogConfig(segment_bytes=50_000, checkpoint_bytes=20_000, close_checkpoint_bytes=1_000),
     }
 
     async def write() -> dict[int, int]:
         loop = asyncio.get_running_loop()
         disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
-        made: asyncio.Future[RangeLog | None] = loop.create_future()
-        create_range(
-            disk, LoopScheduler(loop), lambda log, _: made.set_result(log), segment_id=1, term=1, **arguments
+        made: asyncio.Future[RangeReplica | None] = loop.create_future()
+        create_replica(
+            disk,
+            LoopScheduler(loop),
+            lambda log, _: made.set_result(log),
+            segment_id=1,
+            created_ms=0,
+            members=b"",
+            **arguments,
         )
         log = await made
         assert log is not None
+        lead_alone(log, 1)
         header, batch = make_batch(b"x" * 1000, b"y")
         for number in range(300):
             durable: asyncio.Future[Exception | None] = loop.create_future()
             log.when_durable(log.append(number % 2, header, batch).lsn, durable.set_result)
             assert await durable is None
             assert log.partition(number % 2).high_watermark == (number // 2 + 1) * 2
-        while len(sealed) < len(layout) - 1:
+        while len(sealed) < len(ids) - 1:
             await asyncio.sleep(0.01)
         log.close()
         disk.close()
@@ -375,7 +381,8 @@ async def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
     async def read() -> dict[int, int]:
         loop = asyncio.get_running_loop()
         disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
-        log, report = open_range(disk, LoopScheduler(loop), segments=layout, term=2, **arguments)
+        log, report = open_replica(disk, LoopScheduler(loop), **arguments)
+        lead_alone(log, 2)
         assert not report.cuts
         for partition in range(2):
             offset = 0
@@ -383,13 +390,14 @@ async def test_range_log_on_a_real_disk(tmp_path: Path) -> None:
                 found = log.read(partition, offset, limit_offset=300, max_bytes=30_000)
                 assert found.batches[0].base_offset == offset
                 offset = found.batches[-1].last_offset + 1
-        log.delete()
+        log.close()
+        delete_files(disk, "topics/a")
         assert disk.list("topics") == []
         disk.close()
         return log.end_offsets()
 
     assert await write() == {0: 300, 1: 300}
-    assert len(layout) > 4
+    assert len(ids) > 4
     assert await read() == {0: 300, 1: 300}
 
 

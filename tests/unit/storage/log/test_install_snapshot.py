@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from storage.log.replicated.install_snapshot import is_taking_over, take_over
-from storage.log.replicated.log_start import SegmentDeleter
+from storage.log.replicated.log_start import FIRST_RETRY_MS, SegmentDeleter
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
 from storage.segment.layout import LogConfig
@@ -362,7 +362,7 @@ def test_a_file_that_cannot_be_removed_keeps_those_after_it() -> None:
     chain.scheduler.run_ready()
     assert idle == [None]
     assert deleter.drop() == []
-    chain.scheduler.advance(50)
+    chain.scheduler.advance(FIRST_RETRY_MS)
     assert [chain.disk.exists(f"{FOLDER}/{segment_name(n)}") for n in (1, 2, 3)] == [False] * 3
 
 

@@ -8,7 +8,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from storage.segment.format import ENTRY_HEADER_BYTES, segment_name
+from storage.segment.files import delete_files
+from storage.segment.format import segment_name
 from storage.segment.layout import Appended, LogConfig
 from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, make_batch
 from wire.errors import ErrorCode, KafkaError
@@ -48,7 +49,6 @@ def test_offsets_are_assigned_per_partition_and_lsn_over_all() -> None:
     owner = make()
     results = [owner.append(0, b"a", b"b"), owner.append(1, b"c"), owner.append(0, b"d", b"e", b"f")]
     assert [(result.base_offset, result.last_offset) for result in results] == [(0, 1), (0, 0), (2, 4)]
-    assert [result.segment_id for result in results] == [1, 1, 1]
     assert not any(result.duplicate for result in results)
     lsns = [result.lsn for result in results]
     assert lsns == sorted(set(lsns))
@@ -156,7 +156,7 @@ def test_duplicate_returns_the_original_offset_and_waits_for_its_flush() -> None
     first = owner.append(0, b"a", b"b", producer_id=7)
     header, batch = make_batch(b"a", b"b", producer_id=7)
     repeat = owner.log.append(0, header, batch)
-    assert repeat == Appended(first.base_offset, first.last_offset, 1, first.lsn, True)
+    assert repeat == Appended(first.base_offset, first.last_offset, first.lsn, True)
     assert owner.log.partition(0).end_offset == 2
     owner.scheduler.advance(50)
     repeat = owner.log.append(0, header, batch)
@@ -265,8 +265,10 @@ def test_close_answers_everyone_and_flushes() -> None:
     told.when_written("written")
     owner.log.close()
     owner.log.close()
-    assert told.answers == [("written", None), ("a", None), ("b", None)]
-    assert sorted(owner.progress) == [0, 1]
+    owner.scheduler.run_ready()
+    # Their clients retry at the next leader, which has what was written and lacks what was only queued.
+    assert sorted(told.names) == ["a", "b", "written"]
+    assert {error.code for _, error in told.answers} == {ErrorCode.not_leader_or_follower}
     assert not owner.disk.open_files
     header, batch = make_batch(b"x")
     with pytest.raises(KafkaError, match="is closed"):
@@ -275,19 +277,21 @@ def test_close_answers_everyone_and_flushes() -> None:
         owner.log.read(0, 0, limit_offset=0, max_bytes=1)
     told.when_written("after")
     owner.scheduler.run_until_idle()
-    assert told.answers[-1] == ("after", None)
+    assert "is closed" in str(dict(told.answers)["after"])
     owner.power_cut(1, keep="none")
     owner.recover()
-    assert owner.log.end_offsets() == {0: 1, 1: 1, 2: 0}
+    assert owner.log.end_offsets() == {0: 1, 1: 0, 2: 0}
 
 
 def test_close_reports_a_failed_flush() -> None:
     owner = make(flush_ms=5)
     told = Told(owner)
     told.when_durable("a", owner.append(0, b"a").lsn)
+    owner.scheduler.run_ready()
     owner.disk.fail("flush")
     with pytest.raises(OSError, match="Input/output"):
         owner.log.close()
+    owner.scheduler.run_ready()
     assert isinstance(dict(told.answers)["a"], KafkaError)
     assert not owner.disk.open_files
 
@@ -297,36 +301,22 @@ def test_close_reports_a_failed_write() -> None:
     told = Told(owner)
     told.when_durable("a", owner.append(0, b"a").lsn)
     owner.disk.fail("write")
+    owner.scheduler.run_ready()
     with pytest.raises(OSError, match="Input/output"):
         owner.log.close()
     assert isinstance(dict(told.answers)["a"], KafkaError)
 
 
-def test_delete_removes_the_files_and_notifies_waiters() -> None:
-    owner = make(flush_ms=5)
-    told = Told(owner)
-    told.when_durable("a", owner.append(0, b"a").lsn)
-    owner.scheduler.advance(1)
-    owner.log.delete()
-    owner.log.delete()
-    assert owner.disk.list("topics") == []
-    assert owner.disk.flushes["topics"] == 1
-    error = dict(told.answers)["a"]
-    assert isinstance(error, KafkaError)
-    assert error.code is ErrorCode.unknown_topic_or_partition
-    header, batch = make_batch(b"x")
-    with pytest.raises(KafkaError, match="deleted"):
-        owner.log.append(0, header, batch)
-    # The completion of the flush in flight is ignored.
-    owner.scheduler.run_until_idle()
-    assert told.names == ["a"]
-
-
 def test_delete_keeps_unrelated_files() -> None:
     owner = make(flush_ms=0)
     owner.disk.replace(f"{DIRECTORY}/README", b"mine")
-    owner.log.delete()
+    owner.log.close()
+    delete_files(owner.disk, DIRECTORY)
     assert owner.disk.list(DIRECTORY) == ["README"]
+    owner.disk.remove(f"{DIRECTORY}/README")
+    delete_files(owner.disk, DIRECTORY)
+    assert owner.disk.list("topics") == []
+    assert owner.disk.flushes["topics"] == 1
 
 
 def test_segment_that_cannot_roll_stops_at_its_hard_limit() -> None:
@@ -335,12 +325,6 @@ def test_segment_that_cannot_roll_stops_at_its_hard_limit() -> None:
     header, batch = make_batch(b"x" * 100)
     with pytest.raises(KafkaError, match="full and cannot be rolled"):
         owner.log.append(0, header, batch)
-
-
-def test_entry_size_is_what_the_lsn_counts() -> None:
-    owner = make()
-    header, batch = make_batch(b"x" * 10)
-    assert owner.log.append(0, header, batch).lsn == len(batch) + ENTRY_HEADER_BYTES
 
 
 def test_creation_that_fails_leaves_nothing_behind() -> None:

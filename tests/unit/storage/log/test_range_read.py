@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from storage.segment.format import segment_name
 from storage.segment.layout import LogConfig
-from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, open_range
+from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner
 from wire.errors import ErrorCode, KafkaError
 from wire.records import search
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header, validate_produced
@@ -144,10 +144,7 @@ def test_log_start_hides_what_is_below(three: Owner) -> None:
 
 def test_moved_log_start_is_kept_by_the_owner(three: Owner) -> None:
     three.log.close()
-    three.term += 1
-    three.log, _ = open_range(
-        three.disk, three.scheduler, segments=three.layout, log_start_offsets={0: 5, 9: 1}, **three.hooks()
-    )
+    three.open(log_start_offsets={0: 5, 9: 1})
     assert [three.log.partition(number).log_start_offset for number in range(3)] == [5, 0, 0]
     assert bases(three, 5) == [4]
 

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from storage.log.replicated.lost_positions import LostPositions
-from storage.log.replicated.replica import ProposalRejected, RangeReplica
+from storage.log.replicated.replica import RangeReplica
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
-from storage.recovery.range_recovery import open_ranges
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     MEMBERS_FLAG,
@@ -24,7 +23,6 @@ from storage.segment.format import (
     encode_control_entry,
     encode_header_block,
 )
-from storage.segment.layout import RollEvent, SegmentInfo
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_BYTES, Entry, Numbering
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
 from storage.segment.scan import ControlEntry, Scanner
@@ -60,33 +58,34 @@ class Rig:
         self.refuses = False
         self.told: list[Any] = []
 
-    def propose(self, payloads: Any, linger_ms: float) -> int:
-        if self.refuses:
-            raise ProposalRejected("not now")
-        first = self.replica.last_index + 1 + len(self.taken)
-        self.taken += payloads
-        return first
+    is_alone = False
+
+    def append_alone(self, count: int) -> bool:
+        return False
+
+    def commit_alone(self, index: int) -> bool:
+        return False
+
+    def propose(self, payloads: Any, linger_ms: float) -> bool:
+        if not self.refuses:
+            self.taken += payloads
+        return not self.refuses
+
+    def barrier(self, done: Any) -> None:
+        pytest.fail("no barrier is expected")
+
+    def flush_now(self) -> None:
+        pass
 
     def lead(self, term: int) -> None:
         self.replica.write(None, [Entry(term, self.replica.last_index + 1, NOOP, b"")])
-        self.replica.begin_leading(
-            term, self.propose, lambda done: pytest.fail("no barrier is expected"), lambda: None
-        )
+        self.replica.begin_leading(term, self)
 
     def append(self, partition: int, *, producer: int = -1, sequence: int = 0, number: int = 0) -> Any:
         header, data = make_batch(b"x" * 30, producer_id=producer, base_sequence=sequence)
         appended = self.replica.append(partition, header, data)
         self.replica.when_durable(appended.lsn, lambda error: self.told.append((number, error)))
         return appended
-
-    def write_taken(self, term: int) -> None:
-        """Write the proposed entries, as Raft does after accepting them."""
-        self.scheduler.run_ready()
-        first = self.replica.last_index + 1
-        entries = [Entry(term, first + at, NORMAL, payload) for at, payload in enumerate(self.taken)]
-        self.taken = []
-        self.replica.write(None, entries)
-        self.scheduler.run_ready()
 
     def reopen(self, **more: Any) -> RangeReplica:
         self.replica.close()
@@ -144,7 +143,7 @@ def test_payloads_identify_their_kind() -> None:
 def test_entry_positions_are_sparse_and_survive_a_footer() -> None:
     numbering = Numbering(10)
     for number in range(1000):
-        numbering.add(4096 + number * 1000, 1 + number // 400)
+        numbering.add(10 + number, 4096 + number * 1000, 1 + number // 400)
     assert len(numbering.places) == -(-1000 * 1000 // (POSITION_EVERY_BYTES // 1000 * 1000 + 1000))
     assert [numbering.term_at(index) for index in (9, 10, 409, 410, 1009, 1010)] == [None, 1, 1, 2, 3, None]
     index, position = numbering.position_before(500)
@@ -269,8 +268,8 @@ def test_batch_out_of_sequence_fails_the_replica() -> None:
 
 
 def test_a_roll_is_named_and_its_parent_sealed_only_when_it_is_committed() -> None:
-    named: list[RollEvent] = []
-    rig = Rig(on_rolled=named.append)
+    named: list[bool] = []
+    rig = Rig(on_rolled=lambda: named.append(True))
     fill(rig, [1, 1])
     rig.replica.write(None, [Entry(1, 3, NORMAL, encode_roll(Roll(2, 0)))])
     fill(rig, [1])
@@ -280,7 +279,7 @@ def test_a_roll_is_named_and_its_parent_sealed_only_when_it_is_committed() -> No
     assert rig.replica.segments[0].state == "FULL"
     rig.replica.commit_to(3)
     rig.scheduler.advance(50)
-    assert named == [RollEvent(1, 2, {0: 2})]
+    assert named == [True]
     assert rig.replica.segments[0].state == "SEALED"
     rig.replica.commit_to(4)
     assert all(finding.status == "ok" for finding in check_directory(rig.disk, FOLDER))
@@ -317,22 +316,6 @@ def test_child_segment_lost_in_a_power_cut_is_recreated() -> None:
     assert [entry.term for entry in read_all(rig.replica)] == [1, 1, 2]
 
 
-def test_single_broker_refuses_to_open_a_replicated_range() -> None:
-    rig = Rig()
-    rig.replica.close()
-    with pytest.raises(Exception, match="belongs to a replicated range"):
-        open_ranges(
-            rig.disk,
-            rig.scheduler,
-            directory=FOLDER,
-            topic_id=TOPIC,
-            term=9,
-            segments=[SegmentInfo(1, 0, 1, "ACTIVE")],
-            allocate_segment_id=lambda: 2,
-            publish=lambda event, done: None,
-        )
-
-
 def test_checkpoint_covers_only_committed_entries() -> None:
     rig = Rig()
     for number in range(12):
@@ -360,13 +343,12 @@ def test_appends_of_one_iteration_are_proposed_together_and_acknowledged_on_comm
     first = rig.append(0, number=1)
     rig.append(1, number=2)
     rig.append(0, number=3)
-    assert (first.base_offset, first.segment_id) == (0, 1)
-    rig.scheduler.run_ready()
-    assert len(rig.taken) == 3
+    assert first.base_offset == 0
     written: list[Any] = []
     rig.replica.when_written(written.append)
     assert not written
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
+    assert rig.taken == [entry.payload for entry in rig.replica.entries(2, 4, 1 << 20)]
     assert written == [None]
     rig.scheduler.advance(20)
     assert not rig.told, "durable is not committed"
@@ -388,7 +370,7 @@ def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
     kept = rig.append(0, producer=5, sequence=1, number=2)
     rig.replica.stop_leading()
     rig.scheduler.run_ready()
@@ -404,7 +386,7 @@ def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
     assert log.high_watermark == 1, "what was proposed is in the log"
     rig.lead(3)
     rig.append(0, number=3)
-    rig.write_taken(3)
+    rig.scheduler.run_ready()
     rig.replica.commit_to(5)
     assert rig.told[-1] == (3, None)
     later: list[Any] = []
@@ -414,7 +396,7 @@ def test_waiters_fail_at_once_when_the_leader_steps_down() -> None:
 
 
 @pytest.mark.parametrize("kind", [NOOP, NORMAL])
-def test_unwritten_appends_replaced_by_another_leader_are_rolled_back(kind: int) -> None:
+def test_appends_replaced_by_another_leader_are_rolled_back(kind: int) -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
@@ -422,7 +404,7 @@ def test_unwritten_appends_replaced_by_another_leader_are_rolled_back(kind: int)
     rig.scheduler.run_ready()
     assert len(rig.taken) == 2
     other = Entry(2, 2, NOOP, b"") if kind == NOOP else batch_entry(2, 2, 1, 0)
-    rig.replica.write(None, [other])
+    rig.replica.write(2, [other])
     rig.scheduler.run_ready()
     assert [error.code for _, error in rig.told] == [ErrorCode.not_leader_or_follower] * 2
     assert [rig.replica.partition(at).end_offset for at in (0, 1)] == [0, int(kind == NORMAL)]
@@ -436,7 +418,7 @@ def test_a_leaders_own_entries_are_kept_up_to_the_one_that_was_replaced() -> Non
     for number in range(3):
         rig.append(0, producer=5, sequence=number, number=number)
     rig.scheduler.run_ready()
-    rig.replica.write(None, [Entry(1, 2, NORMAL, rig.taken[0]), batch_entry(2, 3, 0, 1, producer=6)])
+    rig.replica.write(3, [batch_entry(2, 3, 0, 1, producer=6)])
     log = rig.replica.partition(0)
     assert log.end_offset == 2
     assert states(log.producers) == {5: (0, [(0, 0, 0, 0)]), 6: (0, [(0, 0, 1, 1)])}
@@ -452,7 +434,7 @@ def test_rejected_proposal_is_rolled_back() -> None:
     assert rig.replica.partition(0).end_offset == 0
     rig.refuses = False
     rig.append(0, producer=5, number=2)
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
     rig.replica.commit_to(2)
     assert rig.told[1] == (2, None)
 
@@ -464,7 +446,7 @@ def test_waiting_covers_everything_appended() -> None:
     rig.append(0)
     rig.replica.when_all_committed(told.append)
     assert len(rig.taken) == 1, "it is on its way"
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
     rig.replica.commit_to(1)
     rig.scheduler.run_ready()
     assert not told
@@ -480,7 +462,7 @@ def test_waiting_covers_everything_appended() -> None:
     assert told == [None, None]
     rig.refuses = False
     rig.append(0)
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
     rig.replica.when_all_committed(told.append)
     rig.replica.stop_leading()
     rig.scheduler.run_ready()
@@ -491,7 +473,7 @@ def test_duplicate_waits_for_the_original() -> None:
     rig = Rig()
     rig.lead(1)
     rig.append(0, producer=5, number=1)
-    rig.write_taken(1)
+    rig.scheduler.run_ready()
     rig.lead(2)
     repeated = rig.append(0, producer=5, number=2)
     assert repeated.duplicate
@@ -506,16 +488,39 @@ def test_duplicate_waits_for_the_original() -> None:
 def test_a_leader_rolls_a_full_segment_and_reports_the_active_one() -> None:
     rig = Rig(allocate=lambda: 9)
     rig.lead(1)
-    while not rig.replica._roll_is_under_way:
+    while len(rig.replica.segments) == 1:
         rig.append(0)
-        rig.write_taken(1)
-    assert rig.append(0).segment_id == 9
+        rig.scheduler.run_ready()
+    assert isinstance(decode(rig.taken[-1], 1), Roll)
+    rig.append(0)
     rig.scheduler.run_ready()
-    assert isinstance(decode(rig.taken[0], 1), Roll)
-    rig.write_taken(1)
     assert [segment.segment_id for segment in rig.replica.segments] == [1, 9]
     assert rig.replica.active.end > 4096, "what was appended behind the roll is in the child"
     assert rig.replica._rolled[0].ends[0] == rig.replica.partition(0).end_offset - 1
+
+
+def test_rejected_roll_leaves_no_file() -> None:
+    rig = Rig(allocate=lambda: 2)
+    rig.lead(1)
+    rig.refuses = True
+    assert not rig.replica.roll()
+    assert rig.disk.list(FOLDER) == [f"{1:020d}.seg"]
+    assert FOLDER not in rig.disk.unflushed()
+    rig.refuses = False
+    assert rig.replica.roll()
+    assert [segment.segment_id for segment in rig.reopen().segments] == [1, 2]
+
+
+def test_membership_entry_that_overtakes_a_queued_batch_does_not_acknowledge_it() -> None:
+    rig = Rig()
+    rig.lead(1)
+    rig.append(0, number=1)
+    rig.replica.write(None, [Entry(1, 2, MEMBERSHIP, b"others")])
+    rig.scheduler.run_ready()
+    rig.replica.commit_to(2)
+    assert not rig.told
+    rig.replica.commit_to(3)
+    assert rig.told == [(1, None)]
 
 
 def test_full_disk_refuses_a_leaders_append_and_fails_a_follower() -> None:

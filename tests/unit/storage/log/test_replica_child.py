@@ -19,6 +19,7 @@ from storage.segment.numbering import NOOP, NORMAL, Entry
 from storage.segment.payloads import Roll, encode_roll
 from tests.support.sim.disk import PowerCut, SimDisk
 from tests.support.sim.loop import SimScheduler
+from tests.unit.storage.range_model import SoleVoter
 from tests.unit.storage.replica_chains import Chain, noop
 from tests.unit.storage.replica_model import FOLDER, PARTITIONS, SMALL, TOPIC, batch_entry, hooks, states
 
@@ -118,9 +119,7 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     parent = replica.as_parent()
     assert parent is not None
     assert [one.segment_id for one in parent.segments] == [1, 2, 3]
-    replica.begin_leading(
-        5, lambda *_: pytest.fail("it proposes nothing"), lambda done: done(None), lambda: None
-    )
+    replica.begin_leading(5, SoleVoter())
     assert not replica.roll()
     assert not replica.retire()
     replica.write(None, [noop(replica, 5)])

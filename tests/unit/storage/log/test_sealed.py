@@ -70,7 +70,7 @@ def test_another_process_reads_it(path: Path) -> None:
 
     found = read(path)
     assert found == [
-        ["t", 1, 6],
+        ["t", int(path.stem), 6],
         {"0": [[n, "x" * 20_000 if n % 2 else str(n // 2)] for n in (0, 1, 4, 5, 6, 7)], "1": [[1, "3"]]},
         ["threading"],  # imported by the writing code; a reader starts no threads
     ]
@@ -90,7 +90,7 @@ def test_every_offset_is_found(path: Path) -> None:
                 base for base in (0, 4, 6) if base + 1 >= start
             ]
         entries = list(segment.entries())
-        assert entries[-1].end == segment.entries_end < segment.size_bytes == path.stat().st_size
+        assert entries[-1].end < segment.entries_end < segment.size_bytes == path.stat().st_size
         assert {entry.partition for entry in entries} == set(segment.partitions) == {0, 1}
         with pytest.raises(KeyError):
             next(segment.batches(2))

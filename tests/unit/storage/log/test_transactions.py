@@ -14,7 +14,6 @@ from storage.log.partition_transactions import PartitionTransactions
 from storage.log.transactions import RangeTransactions
 from storage.segment.payloads import (
     BadPayload,
-    ForgetSequences,
     Outcomes,
     Prepare,
     TransactionEntry,
@@ -72,9 +71,7 @@ def test_commit_that_is_shown_early_keeps_its_vote_and_is_hidden_again_by_a_rest
     assert partition.first_open_offset == 4
 
 
-@pytest.mark.parametrize(
-    "entry", [Prepare(((0, 1, 2),), [A, B]), Outcomes([A], [B]), ForgetSequences(7, [1])]
-)
+@pytest.mark.parametrize("entry", [Prepare(((0, 1, 2),), [A, B]), Outcomes([A], [B])])
 def test_entries_round_trip_and_damage_is_refused(entry: TransactionEntry) -> None:
     payload = encode_transaction_entry(entry)
     assert decode(payload, 1) == entry

@@ -8,7 +8,7 @@ import pytest
 from storage.recovery.check import Finding, check_directory
 from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, segment_name
 from storage.segment.scan import Scanner
-from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, fill, hand_owner
+from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, fill, quick_owner
 
 PLAIN = dataclasses.replace(SMALL, segment_bytes=1 << 20)
 
@@ -95,11 +95,9 @@ def test_torn_tail_and_hole_in_an_active_segment() -> None:
 
 
 def test_unfinished_footer() -> None:
-    owner = hand_owner()
-    fill(owner, lambda: bool(owner.asked))
-    owner.append(0, b"the parent's last")
-    owner.answer()
-    owner.scheduler.run_until(lambda: owner.log._roller.state == "WRITING")
+    owner = quick_owner()
+    fill(owner)
+    owner.scheduler.run_until(lambda: owner.log._sealer.state == "WRITING")
     findings = check(owner)
     assert [finding.status for finding in findings] == ["unfinished footer", "ok"]
 
@@ -120,26 +118,23 @@ def test_segments_that_do_not_fit_together() -> None:
     owner.disk.replace(path, other.disk.content(path))
     findings = check(owner)
     assert [finding.path for finding in findings if finding.damaged] == [path]
-    assert "starts at offset" in findings[2].detail
+    assert "this does not continue" in findings[2].detail
 
 
-def test_child_that_recovery_would_truncate() -> None:
-    owner = hand_owner()
-    fill(owner, lambda: bool(owner.asked))
-    owner.log.request_flush()
-    owner.scheduler.run_until_idle()
+def test_child_that_recovery_would_remove() -> None:
+    owner = quick_owner()
     parent = f"{DIRECTORY}/{segment_name(1)}"
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
     owner.append(0, b"lost")
-    owner.answer()
+    owner.log.roll()
     owner.append(0, b"without its predecessor")
     owner.scheduler.run_ready()
     owner.power_cut(0, keep=lambda path: "none" if path == parent else "all")  # type: ignore[arg-type]
     findings = check(owner)
-    assert [finding.status for finding in findings] == ["ok", "torn tail"]
-    assert "startup will truncate the file here" in findings[1].detail
+    assert [finding.status for finding in findings] == ["ok", "left over"]
+    assert "the log does not reach it" in findings[1].detail
     owner.recover()
-    assert owner.report.cuts[0].position == findings[1].position
+    assert owner.report.orphans_removed == [segment_name(2)]
 
 
 def test_files_with_invalid_contents() -> None:

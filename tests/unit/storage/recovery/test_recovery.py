@@ -1,4 +1,4 @@
-"""Tests range recovery: which damage is truncated, which is refused, and how the layout is checked."""
+"""Tests range recovery: which damage is truncated, which is refused, and how the chain is checked."""
 
 from __future__ import annotations
 
@@ -11,9 +11,7 @@ import pytest
 from crc32c import crc32c
 
 from storage.log import checkpoint
-from storage.log.range_log import RangeLog
 from storage.recovery.check import check_directory
-from storage.recovery.range_recovery import create_range
 from storage.segment.format import (
     GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
@@ -24,7 +22,8 @@ from storage.segment.format import (
     encode_header_block,
     segment_name,
 )
-from storage.segment.layout import LogConfig, SegmentInfo
+from storage.segment.layout import LogConfig
+from storage.segment.numbering import MEMBERSHIP, Entry
 from storage.segment.scan import ScannedEntry, Scanner
 from tests.unit.storage.range_model import (
     DIRECTORY,
@@ -32,9 +31,8 @@ from tests.unit.storage.range_model import (
     TOPIC,
     Owner,
     fill,
-    hand_owner,
     make_batch,
-    open_range,
+    quick_owner,
 )
 from wire.errors import KafkaError
 
@@ -217,48 +215,32 @@ def test_damaged_footers_are_refused_or_their_entries_read() -> None:
     fork.power_cut(0, keep="none")
     fork.disk.overwrite(segment.path, size - 20, b"\xff")
     fork.recover()
-    assert fork.report.sealed == [segment.segment_id]
+    fork.scheduler.run_until_idle()
+    assert {one.state for one in fork.log.segments[:-1]} == {"SEALED"}
 
 
 def test_missing_entries_between_segments_are_refused() -> None:
     owner = rolled()
-    # The middle segment is not in the layout.
-    del owner.layout[1]
+    owner.disk.remove(owner.log.segments[1].path)
+    owner.disk.flush_dir(DIRECTORY)
     error = refused(owner)
-    assert error.path == owner.log.segments[2].path
-    assert "starts at offset" in error.reason
+    assert error.path == owner.log.segments[0].path
+    assert "the file that continues it is absent" in error.reason
 
 
-def test_missing_entries_before_a_scanned_child_are_refused() -> None:
-    owner = make(30, dataclasses.replace(SMALL, checkpoint_bytes=1 << 20))
-    owner.scheduler.run_until_idle()
-    owner.append(0, b"in the child", producer_id=50)
-    owner.log.request_flush()
-    owner.scheduler.run_until_idle()
-    last = owner.layout[-1]
-    owner.layout[:] = [dataclasses.replace(last, parents=())]
-    error = refused(owner)
-    assert "though all earlier segments are complete" in error.reason
-
-
-@pytest.mark.parametrize("partitions", [(0, 1, 2), (1, 2)])
-def test_parent_shorter_than_its_child_proves_is_refused(partitions: tuple[int, ...]) -> None:
+def test_parent_shorter_than_its_child_proves_is_refused() -> None:
     """The unsealed parent lacks an entry that a later write to the child proves was durable."""
-    owner = hand_owner()
-    fill(owner, lambda: bool(owner.asked))
-    owner.append(0, b"the parent's last")
-    owner.answer()
+    owner = quick_owner()
+    fill(owner)
     owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)  # so it gets no footer
     for number in range(6):
-        owner.append(partitions[number % len(partitions)], b"x" * 60)
+        owner.append(number % 3, b"x" * 60)
         owner.log.request_flush()
         owner.scheduler.run_ready()
     parent = owner.log.segments[0]
     assert parent.state == "FULL"
     last = entries_of(owner)[-1]
-    # Detected by the remains of the entry, or by the gap in its partition.
-    damages = [b"\xff"] + [bytes(last.end - last.position)] * (0 in partitions)
-    for damage in damages:
+    for damage in (b"\xff", bytes(parent.end - last.position)):
         fork = owner.fork(0)
         fork.power_cut(0, keep="none")
         fork.disk.overwrite(parent.path, last.position, damage)
@@ -272,17 +254,8 @@ def test_parent_shorter_than_its_child_proves_is_refused(partitions: tuple[int, 
 def test_offsets_that_go_back_are_refused() -> None:
     owner = make(8)
     owner.power_cut(0, keep="none")
-    # The same file under a layout that says its partitions start later.
-    owner.layout[0] = dataclasses.replace(owner.layout[0], start_offsets={0: 2})
-    with pytest.raises(CorruptLog, match="goes back from offset 2 to 0"):
-        owner.open()
-
-
-def test_ends_that_the_layout_knows_are_checked() -> None:
-    owner = rolled()
-    ends = dict(owner.sealed[1])
-    owner.layout[0] = dataclasses.replace(owner.layout[0], end_offsets={**ends, 0: ends[0] + 1})
-    assert "the layout says" in refused(owner).reason
+    with pytest.raises(CorruptLog, match="continues at offset 0, not 2"):
+        owner.open(start_offsets={0: 2})
 
 
 def test_segment_in_the_wrong_place_is_refused() -> None:
@@ -290,13 +263,12 @@ def test_segment_in_the_wrong_place_is_refused() -> None:
     owner.power_cut(0, keep="none")
     content = owner.disk.content(ONE)
 
-    def block(topic: uuid.UUID, first: int, last: int, term: int) -> bytes:
-        return encode_header_block(topic, 1, first, last, term, 0, ())
+    def block(topic: uuid.UUID, first: int, last: int) -> bytes:
+        return encode_header_block(topic, 1, first, last, 0, 0, (), numbered=owner.log.active.header.numbered)
 
     for header, message in (
-        (block(uuid.UUID(int=3), 0, 2, 1), "belongs to topic"),
-        (block(TOPIC, 0, 5, 1), r"holds partitions 0\.\.5"),
-        (block(TOPIC, 0, 2, 9), "of term 9, later than"),
+        (block(uuid.UUID(int=3), 0, 2), "belongs to topic"),
+        (block(TOPIC, 0, 5), r"holds partitions 0\.\.5"),
     ):
         owner.disk.overwrite(ONE, 0, header)
         with pytest.raises(CorruptLog, match=message):
@@ -320,32 +292,23 @@ def test_missing_file_is_refused() -> None:
     owner = make(3)
     owner.power_cut(0, keep="none")
     owner.disk.remove(ONE)
-    with pytest.raises(CorruptLog, match="its file is absent"):
+    with pytest.raises(CorruptLog, match="no segment of the range is here"):
         owner.open()
 
 
-def test_entries_of_a_later_term_are_refused() -> None:
+def test_entries_whose_terms_go_back_are_refused() -> None:
     owner = make(3)
-    owner.power_cut(0, keep="none")
-    owner.recover()
+    owner.log.term = 0
     owner.append(0, b"x")
-    owner.log.close()
-    owner.term = 0
-    with pytest.raises(CorruptLog, match="of term 2, later than 1"):
-        owner.open()
+    owner.scheduler.run_until_idle()
+    assert "an entry of term 0 after a later one" in refused(owner).reason
 
 
 def test_sealed_tail_is_refused() -> None:
     owner = rolled()
-    owner.layout.pop()
-    assert "the last segment of the range is sealed" in refused(owner).reason
-
-
-def test_empty_segment_list_raises() -> None:
-    owner = make(1)
-    owner.layout.clear()
-    with pytest.raises(ValueError, match="at least one"):
-        owner.open()
+    owner.disk.remove(owner.log.active.path)
+    owner.disk.flush_dir(DIRECTORY)
+    assert "the file that continues it is absent" in refused(owner).reason
 
 
 # Checkpoints.
@@ -421,13 +384,15 @@ def test_checkpoints_become_rarer_as_the_index_grows() -> None:
 
 def test_checkpoint_excludes_queued_batches() -> None:
     """Otherwise the retry of a batch lost in the crash would be treated as a duplicate."""
-    owner = make(30, dataclasses.replace(PLAIN, checkpoint_bytes=1000), each_flushed=False)
-    written = owner.log.appended_lsn
+    owner = make(30)
+    owner.log.reconfigure(dataclasses.replace(PLAIN, checkpoint_bytes=1000))
     queued = owner.append(0, b"queued", producer_id=77)
-    # A commit waits for earlier writes, so its flush starts while a batch is queued.
-    owner.log.when_durable(written, lambda error: None)
-    owner.scheduler.run_ready()
-    assert owner.log.durable_lsn < queued.lsn
+    # A checkpoint is due when Raft writes an entry while the batch is queued.
+    owner.log.write(None, [Entry(owner.term, owner.log.last_index + 1, MEMBERSHIP, b"others")])
+    owner.log.stop_leading()
+    owner.log.commit_to(owner.log.last_index)
+    owner.log.when_all_durable(lambda error: None)
+    owner.scheduler.run_until_idle()
     owner.power_cut(0, keep="none")
     owner.recover()
     assert 77 not in owner.log.partition(0).producers.states
@@ -462,7 +427,7 @@ def test_checkpoint_of_another_segment_is_ignored() -> None:
     assert checkpoint.load(owner.disk, DIRECTORY, owner.log.active) is None
 
 
-# Layouts.
+# Chains.
 
 
 def test_orphans_are_removed_and_unrelated_files_are_kept() -> None:
@@ -477,23 +442,9 @@ def test_orphans_are_removed_and_unrelated_files_are_kept() -> None:
     assert owner.disk.list(DIRECTORY) == [segment_name(1), "notes.txt"]
 
 
-def test_unrecorded_footers_are_reported_to_the_layout() -> None:
-    owner = rolled()
-    owner.layout[:] = [dataclasses.replace(info, state="ACTIVE", end_offsets=None) for info in owner.layout]
-    sealed = dict(owner.sealed)
-    owner.sealed.clear()
-    owner.power_cut(0, keep="none")
-    owner.recover()
-    assert owner.sealed == {}
-    owner.scheduler.run_ready()
-    assert owner.sealed == sealed
-    assert owner.report.sealed == []
-
-
 def test_killed_before_the_trailer_was_flushed() -> None:
     owner = rolled()
-    owner.layout[:] = [dataclasses.replace(info, state="ACTIVE", end_offsets=None) for info in owner.layout]
-    segment = owner.log.segments[0]
+    segment = owner.log.segments[-2]
     inode = owner.disk._inode(segment.path)
     owner.log.close()
     # Simulate an unfinished flush: the trailer is in the page cache but not on the device.
@@ -503,7 +454,7 @@ def test_killed_before_the_trailer_was_flushed() -> None:
     owner.recover()
     owner.power_cut(0, keep="none")
     owner.recover()
-    assert owner.report.sealed == []
+    assert owner.log.segments[-2].state == "SEALED"
 
 
 def test_dropped_parents_leave_offsets_where_they_were() -> None:
@@ -514,12 +465,8 @@ def test_dropped_parents_leave_offsets_where_they_were() -> None:
     ends = owner.log.end_offsets()
     starts = dict(owner.log.segments[0].end_offsets())
     owner.log.close()
-    first = owner.layout.pop(0)
-    owner.term += 1
-    log, report = open_range(
-        owner.disk, owner.scheduler, segments=owner.layout, log_start_offsets=starts, **owner.hooks()
-    )
-    assert report.orphans_removed == [segment_name(first.segment_id)]
+    owner.disk.remove(ONE)
+    log = owner.open(log_start_offsets=starts)
     assert log.end_offsets() == ends
     for partition, start in starts.items():
         assert log.partition(partition).log_start_offset == start
@@ -536,57 +483,35 @@ def test_idle_partition_keeps_its_end_when_all_its_entries_are_dropped() -> None
         owner.append(number % 2, b"x" * 60)
         owner.scheduler.advance(3)
     owner.scheduler.run_until_idle()
-    assert len(owner.layout) >= 3
+    assert len(owner.log.segments) >= 3
     owner.log.close()
     # The end comes from the footer of a later segment.
-    layout = owner.layout[1:]
-    owner.term += 1
-    log, _ = open_range(owner.disk, owner.scheduler, segments=layout, **owner.hooks())
+    owner.disk.remove(ONE)
+    log = owner.open()
     assert log.partition(2).end_offset == log.partition(2).log_start_offset == 2
-    log.close()
-    # It comes from the owner when only the active segment is left.
-    layout = owner.layout[-1:]
-    owner.term += 1
-    log, _ = open_range(
-        owner.disk, owner.scheduler, segments=layout, log_start_offsets={2: 2}, **owner.hooks()
-    )
-    assert log.partition(2).end_offset == log.partition(2).high_watermark == 2
+    assert log.partition(2).high_watermark == 2
 
 
 def test_log_start_beyond_the_end_is_refused() -> None:
     owner = make(3)
     owner.log.close()
     with pytest.raises(CorruptLog, match="its log start is 9"):
-        open_range(
-            owner.disk, owner.scheduler, segments=owner.layout, log_start_offsets={0: 9}, **owner.hooks()
-        )
+        owner.open(log_start_offsets={0: 9})
     assert not owner.disk.open_files
 
 
 def test_partitions_that_start_where_a_split_says() -> None:
     owner = Owner(max_flush_ms=0.0)
-    owner.term = 1
-    made: list[RangeLog] = []
-    create_range(
-        owner.disk,
-        owner.scheduler,
-        lambda log, error: made.append(log),  # type: ignore[arg-type]
-        segment_id=1,
-        start_offsets={0: 10, 2: 30},
-        **owner.hooks(),
-    )
-    owner.scheduler.run_ready()
-    (log,) = made
+    log = owner.create(start_offsets={0: 10, 2: 30})
     header, batch = make_batch(b"x", b"y")
     assert [log.append(partition, header, batch).base_offset for partition in range(3)] == [10, 0, 30]
-    owner.log = log
+    owner.promised = [10, 0, 30]
+    owner.scheduler.run_until_idle()
     log.close()
-    owner.term = 2
-    info = SegmentInfo(1, 0, 2, "ACTIVE", (), {0: 10, 2: 30})
-    log, report = open_range(owner.disk, owner.scheduler, segments=[info], **owner.hooks())
+    log = owner.open(start_offsets={0: 10, 2: 30})
     assert log.end_offsets() == {0: 12, 1: 2, 2: 32}
     assert log.partition(0).log_start_offset == 10
-    assert report.entries_scanned == 3
+    assert owner.report.entries_scanned == 3
 
 
 # Producers.
@@ -624,17 +549,15 @@ def test_failed_recovery_closes_its_files() -> None:
 
 
 def test_full_disk_at_a_start_leaves_the_footer_for_later() -> None:
-    owner = hand_owner()
-    fill(owner, lambda: bool(owner.asked))
-    owner.append(0, b"the parent's last")
-    owner.answer()
+    owner = quick_owner()
+    fill(owner)
     owner.power_cut(0, keep="all")
-    # Rewriting existing data needs no space, but the footer does.
-    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC, after=1)
     owner.recover()
-    assert owner.report.sealed == []
-    assert owner.log.segments[0].state == "FULL"
+    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)
     owner.append(0, b"goes on")
+    owner.scheduler.run_until_idle()
+    assert (owner.log.state, owner.log.segments[0].state) == ("OPEN", "FULL")
     owner.log.close()
     owner.recover()
-    assert owner.report.sealed == [1]
+    owner.scheduler.run_until_idle()
+    assert owner.log.segments[0].state == "SEALED"

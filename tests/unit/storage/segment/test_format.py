@@ -136,14 +136,10 @@ def test_names() -> None:
         assert parse_name(stranger) is None
 
 
-@pytest.mark.parametrize(("version", "size"), [(1, 53), (2, 93)])
-def test_end_mark_is_valid_only_at_its_position(version: int, size: int) -> None:
-    block = bytearray(encode_header_block(TOPIC, 1, 0, 3, 2, 5, ()))
-    block[8:10] = version.to_bytes(2, "big")
-    block[-4:] = crc32c(bytes(block[:-4])).to_bytes(4, "big")
-    header = decode_header_block(bytes(block), "x")
+def test_end_mark_is_valid_only_at_its_position() -> None:
+    header = decode_header_block(encode_header_block(TOPIC, 1, 0, 3, 2, 5, ()), "x")
     mark = memoryview(encode_end_mark(header, 5000))
-    assert len(mark) == size == header.guarded_bytes
+    assert len(mark) == 93
     assert entry_is_valid(mark, header.salt, 5000)
     assert not entry_is_valid(mark, header.salt, 5001)
     assert not entry_is_valid(mark, header.salt ^ 1, 5000)

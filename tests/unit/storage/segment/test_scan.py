@@ -43,7 +43,7 @@ def test_clean_space_behind_the_entries() -> None:
     rest = scanner.rest()
     assert (count, rest.dropped, rest.reason, rest.ended, rest.proof) == (6, 0, "", False, 0)
     assert rest.position == found[-1].end
-    assert [entry.durable for entry in found] == [entry.position for entry in found]
+    assert [entry.durable for entry in found] == [0, *(entry.position for entry in found[1:])]
 
 
 def test_any_flipped_bit_of_an_entry_is_detected() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from storage.log.range_chain import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
+from storage.log.replicated.chain_writer import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
 from tests.support.sim.internals import flushed_logs, is_unavailable
 from tests.support.sim.layout import directory_of
 from tests.support.sim.node import SimNode

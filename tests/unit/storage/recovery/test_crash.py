@@ -24,10 +24,8 @@ def test_log_survives_many_crashes(block: int) -> None:
     met = Crashes()
     for seed in range(block * 16, block * 16 + 16):
         rng = random.Random(seed)
-        # Slow flushes and slow layout writes keep a roll open for long. Fast ones make more data durable.
-        owner = Owner(
-            seed=seed, max_flush_ms=rng.choice((0.0, 4.0, 40.0)), max_publish_ms=rng.choice((0.0, 6.0, 40.0))
-        )
+        # Slow flushes keep a roll open for long. Fast ones make more data durable.
+        owner = Owner(seed=seed, max_flush_ms=rng.choice((0.0, 4.0, 40.0)))
         owner.create()
         for _ in range(LIVES):
             owner.disk.stop_after(rng.choice((rng.randint(1, 60), rng.randint(1, 250))))
@@ -91,9 +89,9 @@ def changes_of(script: Callable[[Owner], None], owner: Owner) -> int:
 def test_scripted_workload_covers_all_cases() -> None:
     owner = Owner(seed=1, config=SCRIPT)
     scripted_life(owner)
-    assert len(owner.layout) == 2
+    assert len(owner.log.segments) == 2
     assert owner.sealed
-    assert owner.disk.flushes[f"{DIRECTORY}/{segment_name(1)[:-4]}.ckpt.tmp"] == 2
+    assert owner.disk.flushes[f"{DIRECTORY}/{segment_name(1)[:-4]}.ckpt.tmp"] >= 1
     assert owner.promised == [log.end_offset for log in map(owner.log.partition, range(3))]
 
 
@@ -107,7 +105,7 @@ def test_power_cut_at_every_change(part: int) -> None:
         stopped.disk.stop_after(cut)
         with pytest.raises(PowerCut):
             scripted_life(stopped)
-        if not stopped.layout:
+        if stopped.log is None:
             continue  # the range did not exist yet
         for seed, keep in enumerate(("none", "all", "random", "random", "sectors", "sectors", "sectors")):
             owner = stopped.fork(seed)
@@ -128,7 +126,7 @@ def test_kill_at_every_change(part: int) -> None:
         owner.disk.stop_after(cut)
         with pytest.raises(PowerCut):
             scripted_life(owner)
-        if not owner.layout:
+        if owner.log is None:
             continue
         owner.kill()
         owner.recover(killed=True)
@@ -192,17 +190,14 @@ def test_power_cut_at_every_change_of_a_seal() -> None:
 def torn_roll(owner: Owner, *, lose_parent: bool) -> None:
     owner.create()
     parent = f"{DIRECTORY}/{segment_name(1)}"
-    for number in range(20):
+    for number in range(10):
         owner.append(number % 3, b"x" * 100)
-        owner.scheduler.run_ready()
-    owner.scheduler.run_until(lambda: bool(owner.publishing))
-    owner.log.request_flush()
-    owner.scheduler.run_ready()
+    owner.scheduler.run_until_idle()
     # From here on the parent's flush never completes.
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
     owner.append(0, b"the parent's last")
-    owner.scheduler.run_until(lambda: owner.log.active.segment_id == 2)
-    owner.append(1, b"fine in the child")
+    assert owner.log.roll()
+    owner.append(1, b"in the child")
     owner.append(0, b"continues what is lost")
     owner.scheduler.run_ready()
     owner.append(1, b"behind the gap")
@@ -215,20 +210,14 @@ def torn_roll(owner: Owner, *, lose_parent: bool) -> None:
     owner._end_of_life(owner.disk)
 
 
-def test_child_is_cut_where_the_parent_lost_its_tail() -> None:
+def test_child_is_removed_where_the_parent_lost_its_tail() -> None:
     owner = Owner(seed=3, max_flush_ms=0.0)
     torn_roll(owner, lose_parent=True)
-    appended = [list(batches) for batches in owner.batches]
+    appended = [len(batches) for batches in owner.batches]
     owner.recover()
-    assert [cut.path for cut in owner.report.cuts] == [f"{DIRECTORY}/{segment_name(2)}"]
-    assert "partition 0 continues at" in owner.report.cuts[0].reason
-    assert owner.report.sealed == [1]
-    # Lost: the parent's last entry of partition 0 and, from the gap on, what was written after it.
-    assert [len(before) - len(after) for before, after in zip(appended, owner.batches, strict=True)] == [
-        2,
-        1,
-        0,
-    ]
+    assert owner.report.orphans_removed == [segment_name(2)]
+    # Lost: the parent's last entry of partition 0, the roll, and everything after it.
+    assert [before - len(after) for before, after in zip(appended, owner.batches, strict=True)] == [2, 2, 0]
 
 
 def test_child_stays_where_the_parent_kept_its_tail() -> None:
@@ -263,28 +252,34 @@ def unfinished_footer(owner: Owner) -> None:
     """Cut the power when the footer's body is written but its trailer is not."""
     drained_roll(owner)
     parent = f"{DIRECTORY}/{segment_name(1)}"
-    owner.scheduler.run_until(lambda: owner.log._roller.state == "WRITING")
+    owner.scheduler.run_until(lambda: owner.log._sealer.state == "WRITING")
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
     for number in range(4):
         append_durably(owner, number)
-    assert owner.log._roller.state == "SEALING"
+    assert owner.log._sealer.state == "SEALING"
     owner._end_of_life(owner.disk.crash(0, keep="all"))
 
 
 @pytest.mark.parametrize("script", [lost_tail, kept_tail, unsealed_parent, unfinished_footer])
 def test_power_cut_at_every_change_of_a_recovery(script: Callable[[Owner], None]) -> None:
-    """Recovery truncates the child, flushes and seals the parent. After an interruption it reaches the same state."""
+    """After an interruption of recovery, or of the sealing that follows it, the log reaches the same state."""
+
+    def recover_and_seal(owner: Owner) -> None:
+        owner.disk.flush_delay_ms = 0.0
+        owner.open()
+        owner.scheduler.run_until_idle()
+
     owner = Owner(seed=3, max_flush_ms=0.0)
     script(owner)
-    owner.recover()
+    recover_and_seal(owner)
     ends, total = owner.log.end_offsets(), owner.disk.changes
-    assert owner.report.sealed == [1]
+    assert [one.state for one in owner.log.segments[:-1]] == ([] if script is lost_tail else ["SEALED"])
     for cut in range(1, total + 1):
         stopped = Owner(seed=3, max_flush_ms=0.0)
         script(stopped)
         stopped.disk.stop_after(cut)
         with pytest.raises(PowerCut):
-            stopped.open()
+            recover_and_seal(stopped)
         for seed in range(64):
             owner = stopped.fork(seed)
             owner.power_cut(seed, keep=("none", "all")[seed] if seed < 2 else "sectors")

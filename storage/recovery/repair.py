@@ -1,0 +1,71 @@
+"""The writing phase of recovery: truncates torn tails, flushes what remains and removes orphan files.
+
+Bytes that are not known to be durable are rewritten before they are flushed. After a failed flush the kernel may mark
+unwritten pages as clean, and another flush would then succeed without writing them. A crash at any point is safe.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from storage.io.disk import Disk
+from storage.recovery.chain_scan import ChainScan, Found
+from storage.segment.files import remove_orphans
+from storage.segment.format import CorruptLog
+from storage.segment.segment_file import Segment
+
+REWRITE_BYTES: Final = 4 << 20
+
+
+def repair(scan: ChainScan, durable_ends: Mapping[int, int]) -> None:
+    """Repair the scanned files. Nothing is sealed, because that requires a committed roll.
+
+    Raises:
+        CorruptLog: A segment ends before its position in `durable_ends`. Nothing was changed.
+        OSError: A disk operation failed.
+    """
+    unsealed = [found for found in scan.found if found.segment.state != "SEALED"]
+    for found in unsealed:
+        segment = found.segment
+        if segment.end < (noted := durable_ends.get(segment.segment_id, 0)):
+            reason = found.torn.reason if found.torn is not None else "the entries end here"
+            raise CorruptLog(segment.path, segment.end, f"{reason}, but was durable up to byte {noted}")
+    sealed = [found.segment for found in scan.found if found.segment.state == "SEALED"]
+    for segment in sealed[-1:]:
+        # The process may have been killed before it flushed the newest trailer.
+        _rewrite(scan.disk, segment, segment.end, segment.file_size)
+    for found in unsealed:
+        _cut(scan, found, durable_ends.get(found.segment.segment_id, 0))
+    listed = {(segment.segment_id, segment.generation) for segment in scan.segments}
+    checkpointed = {found.segment.segment_id for found in unsealed}
+    scan.report.orphans_removed = remove_orphans(scan.disk, scan.directory, listed, checkpointed)
+    scan.disk.flush_dir(scan.directory)
+
+
+def _cut(scan: ChainScan, found: Found, durable_end: int) -> None:
+    """Truncate a torn tail and flush the rest."""
+    segment = found.segment
+    if found.torn is not None:
+        scan.report.cuts.append(found.torn)
+    changed = found.torn is not None or (found.ended and found is scan.found[-1])
+    if changed:
+        # Truncating and reserving again zeroes the space, so no later scan finds stale bytes. A parent keeps its end
+        # mark, because an interrupted truncation could leave unexplained pieces of its footer.
+        segment.file().truncate(segment.end)
+        segment.allocated = segment.end
+    known = max(found.own_claim, durable_end)
+    if changed or known < segment.end:
+        _rewrite(scan.disk, segment, known, segment.end)
+    segment.durable_end = segment.end
+
+
+def _rewrite(disk: Disk, segment: Segment, start: int, end: int) -> None:
+    """Rewrite a byte range unchanged, to mark its pages dirty, and flush the file."""
+    file = disk.open(segment.path)
+    try:
+        for at in range(start, end, REWRITE_BYTES):
+            file.pwritev((file.pread(min(REWRITE_BYTES, end - at), at),), at)
+        file.flush()
+    finally:
+        file.close()
