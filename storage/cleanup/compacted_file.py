@@ -143,10 +143,9 @@ class CompactedFile:
         index = self.segment.index_of(entry.partition, self._starts[entry.partition])
         base, end = entry.header.base_offset, entry.header.last_offset + 1
         self.segment.runs += index.add(base, end, self._position, size, entry.term, max_timestamp, RUN_BYTES)
-        if entry.txn_seq:
-            index.mark_transactional(base, end)
-            if (offsets := self._aborting.get((entry.partition, entry.header.producer_id))) is not None:
-                offsets.append(base)
+        offsets = self._aborting.get((entry.partition, entry.header.producer_id))
+        if offsets is not None:
+            offsets.append(base)
         self._position += size
         if self._position - self._written >= WRITE_BYTES:
             self._write_out()

@@ -104,17 +104,6 @@ class RangeReader:
         except (OSError, CorruptLog) as error:
             raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
 
-    def transactional_batches(self, partition: int, from_offset: int) -> Iterator[StoredBatchMeta]:
-        """Yield the transactional batches from `from_offset` to the high watermark, in order.
-
-        An offset below the log start is treated as the log start. Otherwise raises like `read`.
-        """
-        self.check_readable()
-        try:
-            yield from reader.transactional_batches(self.partition(partition), from_offset)
-        except (OSError, CorruptLog) as error:
-            raise KafkaError(ErrorCode.kafka_storage_error, str(error)) from error
-
     def batch_at(self, partition: int, offset: int) -> StoredBatchMeta | None:
         """Return the batch below the high watermark that contains `offset`, or None. Raises like `read`."""
         self.check_readable()

@@ -281,17 +281,6 @@ def walk(
                     return
 
 
-def transactional_batches(log: PartitionLog, from_offset: int) -> Iterator[StoredBatchMeta]:
-    """See `RangeReader.transactional_batches`."""
-    start = max(from_offset, log.log_start_offset)
-    for index in log.indexes[log.chain_position(start) :]:
-        first, end = index.transactional
-        first, end = max(first, start), min(end, log.high_watermark)
-        for batch in walk(log, first, end, EXTENT_BYTES) if first < end else ():
-            if batch.attributes & TRANSACTIONAL_BIT:
-                yield batch.meta
-
-
 def batch_at(log: PartitionLog, offset: int) -> StoredBatchMeta | None:
     """See `RangeReader.batch_at`."""
     if offset < 0:

@@ -38,16 +38,15 @@ class RangeTransactions:
     Pass in the committed entries in log order, through `add_batch` and `apply`.
     """
 
-    __slots__ = ("_begun", "_latest", "_partitions", "_released", "_resolved", "_unresolved")
+    __slots__ = ("_latest", "_partitions", "_unresolved", "released")
 
     def __init__(self, partitions: Mapping[int, PartitionTransactions]) -> None:
         self._partitions = partitions
         self._unresolved: dict[TxnKey, _Unresolved] = {}
         self._latest: dict[tuple[int, int], list[int]] = {}
         """By (partition, producer id): the `writes` that hold the producer's last batch, while they are unresolved."""
-        self._begun: list[TxnKey] = []
-        self._resolved: list[TxnKey] = []
-        self._released: list[int] = []
+        self.released: dict[int, None] = {}
+        """The partitions whose last stable offset an Outcomes entry may have moved. The owner clears it."""
 
     # Committed entries.
 
@@ -81,7 +80,6 @@ class RangeTransactions:
 
     def _begin(self, key: TxnKey) -> _Unresolved:
         transaction = self._unresolved[key] = _Unresolved()
-        self._begun.append(key)
         return transaction
 
     # fault point: range-transactions.prepare
@@ -96,7 +94,6 @@ class RangeTransactions:
         transaction = self._unresolved.pop(key, None)
         if transaction is None:
             return
-        self._resolved.append(key)
         producer_id = key[0]
         for partition, offsets in transaction.writes.items():
             state = self._partitions[partition]
@@ -105,24 +102,9 @@ class RangeTransactions:
                     state.add_aborted(producer_id, first, last)
                     aborted.append((partition, producer_id, first, last))
             if state.closed(key):
-                self._released.append(partition)
+                self.released[partition] = None
             if self._latest.get((partition, producer_id)) is offsets:
                 del self._latest[partition, producer_id]
-
-    def take_changes(self) -> tuple[list[TxnKey], list[TxnKey], list[int]]:
-        """Return what has changed since the last call.
-
-        Returns:
-            The transactions that became unresolved, those that were resolved, and the partitions whose last stable
-            offset may have moved. A transaction can be in both lists; `in` tells its present state.
-        """
-        changes = self._begun, self._resolved, self._released
-        self._begun, self._resolved, self._released = [], [], []
-        return changes
-
-    @property
-    def has_changes(self) -> bool:
-        return bool(self._begun or self._resolved)
 
     # The one input that is not in the log.
 
@@ -146,11 +128,6 @@ class RangeTransactions:
     def unresolved(self) -> Collection[TxnKey]:
         """Return a live view of the unresolved transactions."""
         return self._unresolved.keys()
-
-    def partitions_of(self, key: TxnKey) -> Collection[int]:
-        """Return the partitions to which an unresolved transaction wrote."""
-        transaction = self._unresolved.get(key)
-        return transaction.writes.keys() if transaction is not None else ()
 
     def undecided_within(self, partition: int, first: int, last: int) -> list[TxnKey]:
         """Return the transactions that hold back a partition's readers and whose offsets overlap `first`..`last`."""
@@ -243,7 +220,6 @@ class RangeTransactions:
                             self._latest[partition, producer_id] = offsets
         for partition, first, key in sorted(opened):
             self._partitions[partition].opened(key, first)
-        self.take_changes()
 
     def copy(self) -> RangeTransactions:
         """Return an independent copy of the unresolved transactions, whose partitions have no aborted ranges."""

@@ -341,6 +341,7 @@ class ReplicaRecovery(ChainScan):
                     path, 0, f"partition {partition} ends at {log.end_offset}, its log start is {offset}"
                 )
             log.log_start_offset = max(log.log_start_offset, offset)
+            log.transactions.drop_aborted_below(offset)
 
 
 def open_replica(

@@ -17,10 +17,9 @@ from storage.segment.format import CorruptLog
 
 BYTES_PER_RUN: Final = 24
 NO_TIMESTAMP: Final = -1
-NO_OFFSETS: Final[tuple[int, int]] = (0, 0)
 
-Undo = tuple[int, int, int, bool, tuple[int, int]]
-"""`runs`, the number of `epochs`, `max_timestamp`, `has_untimed` and `transactional` before an `add`."""
+Undo = tuple[int, int, int, bool]
+"""`runs`, the number of `epochs`, `max_timestamp` and `has_untimed` before an `add`."""
 
 
 class OffsetIndex:
@@ -45,7 +44,6 @@ class OffsetIndex:
         "sizes",
         "start_offset",
         "timestamps",
-        "transactional",
         "untimed_seen_ms",
     )
 
@@ -59,8 +57,6 @@ class OffsetIndex:
         """Some batch has no timestamp, so `max_timestamp` does not tell the age of the records."""
         self.untimed_seen_ms: int | None = None
         """A time by which all such batches had been appended. Set by retention, and not stored."""
-        self.transactional = NO_OFFSETS
-        """(first offset, end offset) of a span that contains all transactional batches. Recovery reads only that."""
         self.epochs: list[tuple[int, int]] = []
         """(term, first offset written under it), in order."""
         self.runs = 0
@@ -99,14 +95,9 @@ class OffsetIndex:
         self.runs += 1
         return True
 
-    def mark_transactional(self, base_offset: int, end_offset: int) -> None:
-        """Note that the entry just added belongs to a transaction."""
-        first, end = self.transactional
-        self.transactional = (first if end else base_offset, end_offset)
-
     def roll_back(self, base_offset: int, size: int, undo: Undo) -> None:
         """Undo the last `add`, of an entry of `size` bytes."""
-        runs, terms, timestamp, self.has_untimed, self.transactional = undo
+        runs, terms, timestamp, self.has_untimed = undo
         self.end_offset = base_offset
         self.size_bytes -= size
         self.max_timestamp = timestamp
@@ -160,7 +151,6 @@ class OffsetIndex:
             self.blob_crc,
             [[term, offset] for term, offset in self.epochs],
             self.has_untimed,
-            *self.transactional,
         ]
 
     def restore(self, summary: list[Any]) -> None:
@@ -170,7 +160,7 @@ class OffsetIndex:
         self.start_offset = start
         self.end_offset = end
         self.max_timestamp = max_timestamp
-        self.has_untimed, self.transactional = summary[9], (summary[10], summary[11])
+        self.has_untimed = summary[9]
         self.runs = runs
         self.size_bytes = size_bytes
         self.blob_position = blob_position

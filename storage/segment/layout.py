@@ -10,7 +10,6 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from storage.io.disk_guard import DiskGuard
-from storage.segment.payloads import TxnKey
 from wire.errors import KafkaError
 
 
@@ -41,11 +40,6 @@ class RangeHooks(NamedTuple):
     """Called on every replica when a roll entry commits. May repeat after a restart."""
     disk_guard: DiskGuard | None = None
     """Limits the growth of the active segment."""
-    on_transactions: Callable[[list[TxnKey], list[TxnKey]], None] | None = None
-    """Called on every replica with the transactions that newly committed entries have begun and have resolved.
-
-    Those that were unresolved at startup are not reported as begun.
-    """
 
 
 class Appended(Struct, frozen=True):

@@ -11,7 +11,6 @@ A payload contains no file position or durable watermark, because each replica w
 from __future__ import annotations
 
 import struct
-from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
@@ -69,12 +68,12 @@ class Prepare(Struct, frozen=True, array_like=True, tag=1):
     keys: list[TxnKey]
 
 
-class Outcomes(Struct, frozen=True, array_like=True, omit_defaults=True, tag=2):
+class Outcomes(Struct, frozen=True, array_like=True, tag=2):
     """Resolves transactions whose outcomes are committed at their coordinators."""
 
     committed: list[TxnKey]
     aborted: list[TxnKey]
-    revoked: Sequence[tuple[int, int, int, int]] = ()
+    revoked: list[tuple[int, int, int, int]] = []
     """(partition, producer id, first offset, last offset) of resolved batches that an unsafe recovery aborts."""
 
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftish.core import membership
 from storage.segment.format import MEMBERS_FLAG, NOOP_FLAG, ROLL_FLAG, TRANSACTION_FLAG
-from storage.segment.payloads import BadPayload, Outcomes, Prepare, Roll, decode, decode_transaction_entry
+from storage.segment.payloads import BadPayload, Prepare, Roll, decode, decode_transaction_entry
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
@@ -78,14 +78,12 @@ def _transaction_entry(payload: bytes) -> Item:
         return {"says": "malformed"}
     if isinstance(content, Prepare):
         return {"says": "prepare", "loss_terms": content.loss_terms, "transactions": content.keys}
-    if isinstance(content, Outcomes):
-        return {
-            "says": "outcomes",
-            "committed": content.committed,
-            "aborted": content.aborted,
-            "revoked": content.revoked,
-        }
-    return {"says": "forget-sequences", "producer_id": content.producer_id, "partitions": content.partitions}
+    return {
+        "says": "outcomes",
+        "committed": content.committed,
+        "aborted": content.aborted,
+        "revoked": content.revoked,
+    }
 
 
 def members(packed: bytes) -> Item | None:

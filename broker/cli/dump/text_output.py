@@ -74,8 +74,6 @@ def _entry(item: Item) -> str:
         says = f"committed {_transactions(item['committed'])}; aborted {_transactions(item['aborted'])}"
         if item["revoked"]:
             says += f"; {len(item['revoked'])} batches aborted by an unsafe recovery"
-    elif says == "forget-sequences":
-        says = f"forget the sequences of producer {item['producer_id']} in partitions {item['partitions']}"
     return f"  @{item['position']} entry {item['index']} term {item['term']}: {says}"
 
 

@@ -632,11 +632,9 @@ class RangeReplica(ChainWriter):
         if self._captured_index:
             self._write_checkpoint()
         hooks = self._hooks
-        if transactions.has_changes:
-            begun, resolved, released = transactions.take_changes()
-            if hooks.on_transactions is not None:
-                hooks.on_transactions(begun, resolved)
-            moved.update(dict.fromkeys(released))
+        if transactions.released:
+            moved |= transactions.released
+            transactions.released.clear()
         if moved and hooks.on_progress is not None:
             hooks.on_progress(moved)
         if self._waiting:

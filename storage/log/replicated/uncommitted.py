@@ -16,7 +16,7 @@ from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
 from storage.log.transactions import AbortedRange, RangeTransactions
 from storage.segment.format import ENTRY_HEADER_BYTES
-from storage.segment.index import NO_OFFSETS, Undo
+from storage.segment.index import Undo
 from storage.segment.payloads import Outcomes, Prepare, TxnKey
 from storage.segment.producers import ProducerState
 from storage.segment.segment_file import Segment
@@ -41,7 +41,7 @@ class Uncommitted(Struct, eq=False):
     """0 until the entry is written."""
     segment: Segment | None = None
     position: int = 0
-    undo: Undo = (0, 0, 0, False, NO_OFFSETS)
+    undo: Undo = (0, 0, 0, False)
     roll: Rolled | None = None
     closing: Prepare | Outcomes | None = None
     term: int = 0
@@ -86,17 +86,9 @@ class Uncommitted(Struct, eq=False):
         if index is None or not index.runs:
             index = segment.index_of(log.partition, self.base_offset)
             log.add_index(index)
-        self.undo = (
-            index.runs,
-            len(index.epochs),
-            index.max_timestamp,
-            index.has_untimed,
-            index.transactional,
-        )
+        self.undo = (index.runs, len(index.epochs), index.max_timestamp, index.has_untimed)
         if index.add(self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes):
             segment.runs += 1
-        if self.transaction is not None:
-            index.mark_transactional(self.base_offset, self.end_offset)
 
     def roll_back(self) -> None:
         """Roll back this entry, which must be the newest of its partition and of its file."""

@@ -160,6 +160,9 @@ class World(Deployment):
     def read(self, partition: int, *, committed: bool = True, name: str = "t") -> list[Pair]:
         """Return what a consumer reads from the leader. Every replica must have the same records."""
         self.advance(50)  # Followers learn the commit index with the next heartbeat.
+        for _ in range(10):  # They see a commit with its Outcomes entry, which is lazy.
+            if len({self.partitions(node, name)[partition].last_stable_offset for node in self.nodes}) > 1:
+                self.advance(50)
         client = self.leader(partition, name)
         start = position = list_offset(client, name, partition, at=-2)
         end = list_offset(client, name, partition, committed=committed)

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
+from storage.log.reader import walk
 from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import ANCESTORS_NAME
@@ -264,7 +265,7 @@ class TransactionWorld:
             firsts = [(key, offsets[0]) for key, offsets in replay.writes.items()]
             assert log.transactions.open_transactions() == firsts
             assert set(log.producers.states) == Replay.of(one.history(partition), partition).producers
-            for batch in replica.transactional_batches(partition, log.log_start_offset):
+            for batch in walk(log, log.log_start_offset, log.high_watermark, 0):
                 producer_id, is_aborted = replay.aborted[batch.base_offset]
                 assert log.transactions.is_aborted(producer_id, batch.base_offset) == is_aborted
         uncommitted = [event for _, event in one.events[replica.commit_index :]]

@@ -228,18 +228,6 @@ def test_skipping_gives_up_after_a_bounded_scan() -> None:
     assert 4 < rounds < 8
 
 
-def test_transactional_batches_for_recovery(mixed: Owner) -> None:
-    found = list(mixed.log.transactional_batches(0, 0))
-    assert [(meta.base_offset, meta.txn_seq) for meta in found] == [(1, 1), (2, 2), (3, 3), (5, 5), (6, 6)]
-    assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 3)] == [3, 5, 6]
-    mixed.append(0, b"not durable", producer_id=9, transactional=True)
-    mixed.scheduler.run_iteration()
-    assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 6)] == [6]
-    mixed.log.partition(0).advance_log_start(5)
-    assert [meta.base_offset for meta in mixed.log.transactional_batches(0, 0)] == [5, 6]
-    assert list(mixed.log.transactional_batches(1, 0)) == []
-
-
 def test_batch_at(three: Owner) -> None:
     for offset, base in ((0, 0), (2, 0), (3, 3), (8, 4)):
         found = three.log.batch_at(0, offset)
@@ -343,17 +331,14 @@ def test_damage_is_reported_and_not_returned() -> None:
             owner.log.read(0, 0, limit_offset=end, max_bytes=1 << 30)
         assert caught.value.code is ErrorCode.kafka_storage_error
         assert f"{segment.path} at byte {at}" in str(caught.value)
-        index.transactional = index.start_offset, index.end_offset
         with pytest.raises(KafkaError, match="at byte"):
-            list(owner.log.transactional_batches(0, 0))
+            owner.log.batch_at(0, index.start_offset)
         owner.disk.overwrite(segment.path, position, content[position : position + 1])
     owner.check_read(0, 0, end, 1 << 30)
 
 
 def test_unreadable_and_shortened_files_are_storage_errors() -> None:
     owner = spread()
-    for extent in owner.log.partition(0).indexes:
-        extent.transactional = extent.start_offset, extent.end_offset
     end = owner.log.partition(0).high_watermark
     owner.disk.fail("read", times=1)
     with pytest.raises(KafkaError) as caught:
@@ -363,7 +348,6 @@ def test_unreadable_and_shortened_files_are_storage_errors() -> None:
         lambda: owner.log.batch_at(0, 3),
         lambda: look_up(owner, 0, 3, end),
         lambda: look_up(owner, 0, None, end),
-        lambda: list(owner.log.transactional_batches(0, 3)),
     ):
         owner.disk.fail("read", times=1)
         with pytest.raises(KafkaError) as caught:

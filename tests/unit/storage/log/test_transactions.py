@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -11,7 +12,10 @@ import pytest
 
 from storage.log.checkpoint import Transactions
 from storage.log.partition_transactions import PartitionTransactions
+from storage.log.replicated.closing import MAX_KEYS_PER_ENTRY
+from storage.log.replicated.replica import RangeReplica
 from storage.log.transactions import RangeTransactions
+from storage.segment.numbering import NOOP, NORMAL, Entry
 from storage.segment.payloads import (
     BadPayload,
     Outcomes,
@@ -22,9 +26,14 @@ from storage.segment.payloads import (
     is_batch,
 )
 from tests.support.fault_points import FaultPoint, fault_point
+from tests.unit.storage.range_model import SMALL, Owner
+from tests.unit.storage.replica_chains import Chain, content
+from tests.unit.storage.replica_model import open_one
 from tests.unit.storage.transaction_model import TransactionWorld
+from wire.errors import ErrorCode, KafkaError
 
 A, B = (7, 0, 1), (7, 0, 2)
+LOSSES = ((0, 2, 0),)
 
 
 def new() -> tuple[RangeTransactions, PartitionTransactions]:
@@ -47,7 +56,7 @@ def test_prepare_without_batches_is_unresolved_but_holds_back_no_reader() -> Non
     transactions.apply(Prepare(((0, 1, 0),), [A]), 1)
     assert (list(transactions.unresolved()), partition.first_open_offset) == ([A], None)
     assert transactions.apply(Outcomes([], [A, B]), 1) == []
-    assert transactions.take_changes() == ([A], [A], [])
+    assert not transactions.unresolved()
 
 
 def test_late_batch_does_not_abort_the_next_transaction_of_its_producer() -> None:
@@ -78,6 +87,87 @@ def test_entries_round_trip_and_damage_is_refused(entry: TransactionEntry) -> No
     assert not is_batch(payload)
     with pytest.raises(BadPayload):
         decode(payload[:-1], 1)
+
+
+def leader() -> tuple[Owner, RangeReplica]:
+    owner = Owner()
+    return owner, owner.create()
+
+
+def written(replica: RangeReplica) -> list[Any]:
+    return [decode(entry.payload, entry.term) for entry in content(replica)]
+
+
+def test_calls_of_one_iteration_share_entries_of_bounded_size_and_outcomes_come_last() -> None:
+    owner, replica = leader()
+    many = [(9, 0, txn_seq) for txn_seq in range(MAX_KEYS_PER_ENTRY)]
+    replica.resolve([B], [])
+    replica.prepare([A], LOSSES)
+    replica.prepare(many, LOSSES)
+    replica.resolve([], [A])
+    owner.scheduler.run_iteration()
+    assert written(replica)[:3] == [
+        Prepare(LOSSES, [A, *many[:-1]]),
+        Prepare(LOSSES, many[-1:]),
+        Outcomes([B], [A]),
+    ]
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_closing_is_rolled_back_with_its_entry(is_written: bool) -> None:
+    owner, replica = leader()
+    errors: list[Exception | None] = []
+    replica.when_committed(replica.prepare([A], LOSSES), errors.append)
+    if is_written:
+        owner.scheduler.run_iteration()
+    assert replica.is_closed(A)
+    assert replica.transactions.vote(A, 0, 2, 1) is None
+    replica.write(1 if is_written else None, [Entry(replica.term + 1, 1, NOOP, b"")])
+    owner.scheduler.advance(100)
+    assert not replica.is_closed(A)
+    assert [error is not None for error in errors] == [True]
+
+
+def test_only_prepare_and_aborts_are_flushed_at_once_and_an_abort_counts_when_committed() -> None:
+    owner = Owner(config=dataclasses.replace(SMALL, flush_linger_ms=1000))
+    replica = owner.create()
+    lsn = replica.resolve([B], [])
+    owner.scheduler.advance(100)
+    assert replica.durable_lsn < lsn
+    owner.append(0, b"plain")
+    owner.append(0, b"value", producer_id=7, transactional=True)
+    replica.prepare([B], LOSSES)
+    owner.scheduler.advance(100)
+    state = replica.partition(0).transactions
+    ((key, _),) = state.open_transactions()
+    replica.resolve([], [key])
+    owner.scheduler.run_iteration()
+    assert (state.first_open_offset, state.is_aborted(7, 1)) == (1, False)
+    owner.progress.clear()
+    owner.scheduler.advance(100)
+    assert (state.first_open_offset, state.is_aborted(7, 1), owner.progress) == (None, True, [0])
+
+
+def test_retiring_range_takes_no_prepare_or_outcomes() -> None:
+    """Its successors read the state from the footer at the retire entry."""
+    _, replica = leader()
+    assert replica.retire()
+    for append in (lambda: replica.prepare([A], LOSSES), lambda: replica.resolve([A], [])):
+        with pytest.raises(KafkaError) as caught:
+            append()
+        assert caught.value.code is ErrorCode.not_leader_or_follower
+
+
+def test_revoked_batches_stay_aborted_after_a_restart() -> None:
+    chain = Chain(1, tail=0)
+    entry = Outcomes([], [], [(0, 70, 0, 0)])
+    chain.replica.write(
+        None, [Entry(1, chain.replica.last_index + 1, NORMAL, encode_transaction_entry(entry))]
+    )
+    chain.roll(3)
+    chain.settle()
+    chain.replica.close()
+    assert open_one(chain.disk, chain.scheduler).partition(0).transactions.is_aborted(70, 0)
 
 
 def run_worlds() -> Counter[str]:
