@@ -62,7 +62,7 @@ class ClusterEngine:
 
     def report_damage(self, log: ReplicaLog, damage: CorruptLog) -> None:
         """The replica is rebuilt from its peers, and the range's next leader uploads its own copy."""
-        log.replica.damage = damage
+        log.replica.mark_damaged(damage)
 
     def controller_store(self) -> MetaStore | None:
         return self._controller_store()
