@@ -135,7 +135,7 @@ def test_only_prepare_and_aborts_are_flushed_at_once_and_an_abort_counts_when_co
     owner.scheduler.advance(100)
     assert replica.durable_lsn < lsn
     owner.append(0, b"plain")
-    owner.append(0, b"value", producer_id=7, transactional=True)
+    owner.append(0, b"value", producer_id=7, transactional=True, txn_seq=1)
     replica.prepare([B], LOSSES)
     owner.scheduler.advance(100)
     state = replica.partition(0).transactions
