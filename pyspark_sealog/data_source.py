@@ -15,6 +15,7 @@ import pyspark
 from pyspark.sql.datasource import DataSource
 
 from pyspark_sealog.errors import OptionError, SealogError
+from pyspark_sealog.worker_gc import freeze_imported_objects
 
 if TYPE_CHECKING:
     from pyspark.sql.datasource import DataSourceArrowWriter, DataSourceReader, DataSourceStreamArrowWriter
@@ -24,28 +25,26 @@ if TYPE_CHECKING:
     from pyspark_sealog.source.stream_reader import StreamReader
 
 MINIMUM_PYSPARK: Final = (4, 1)
-"""Enough for batch reads, which is all that the table job needs. Apache Iceberg has no runtime for later versions."""
-MINIMUM_PYSPARK_FOR_ALL: Final = (4, 2)
-"""The first version with admission control for Python streaming sources."""
+_ADMISSION_CONTROL_SINCE: Final = (4, 2)
 
 
-def _require_pyspark(minimum: tuple[int, int], purpose: str) -> None:
-    if tuple(map(int, re.findall(r"\d+", pyspark.__version__)[:2])) < minimum:
-        raise SealogError(
-            f"{purpose} needs PySpark {minimum[0]}.{minimum[1]} or newer, but this is PySpark "
-            f"{pyspark.__version__}. Upgrade PySpark, or use format('kafka'), which also works with sealog."
-        )
+def _pyspark_version() -> tuple[int, ...]:
+    return tuple(map(int, re.findall(r"\d+", pyspark.__version__)[:2]))
 
 
 class DefaultSource(DataSource):
     """Reads and writes sealog topics, and reads sealed segment files. See docs/reference/spark-options.md.
 
     Raises:
-        SealogError: PySpark is too old for this kind of query.
+        SealogError: PySpark is too old.
     """
 
     def __init__(self, options: Any) -> None:
-        _require_pyspark(MINIMUM_PYSPARK, "format('sealog')")
+        if _pyspark_version() < MINIMUM_PYSPARK:
+            raise SealogError(
+                f"format('sealog') needs PySpark {MINIMUM_PYSPARK[0]}.{MINIMUM_PYSPARK[1]} or newer, but this is "
+                f"PySpark {pyspark.__version__}. Upgrade PySpark, or use format('kafka'), which also works with sealog."
+            )
         super().__init__(options)
 
     @classmethod
@@ -67,7 +66,9 @@ class DefaultSource(DataSource):
         return BatchBuilder(source_options(self.options, streaming=None).columns)
 
     def schema(self) -> StructType:
-        return self._builder.schema
+        schema = self._builder.schema
+        freeze_imported_objects()  # Every planning step of a read comes through here.
+        return schema
 
     def reader(self, schema: StructType) -> DataSourceReader:
         from pyspark_sealog.source.batch_reader import BatchReader
@@ -80,14 +81,18 @@ class DefaultSource(DataSource):
         return BatchReader(source_options(self.options, streaming=False), self._builder)
 
     def streamReader(self, schema: StructType) -> StreamReader:
-        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "streaming from format('sealog')")
         from pyspark_sealog.source.options import source_options
-        from pyspark_sealog.source.stream_reader import StreamReader
+        from pyspark_sealog.source.stream_reader import RememberingReader
 
         if self._reads_segment_files:
             raise OptionError("option segments is only valid for batch queries")
         self._check_schema(schema)
-        return StreamReader(source_options(self.options, streaming=True), self._builder)
+        options = source_options(self.options, streaming=True)
+        if _pyspark_version() < _ADMISSION_CONTROL_SINCE:
+            return RememberingReader(options, self._builder)
+        from pyspark_sealog.source.admission import AdmissionControlledReader
+
+        return AdmissionControlledReader(options, self._builder)
 
     def _check_schema(self, schema: StructType) -> None:
         if schema != self.schema():
@@ -97,7 +102,6 @@ class DefaultSource(DataSource):
             )
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceArrowWriter:
-        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "writing to format('sealog')")
         from pyspark_sealog.sink.options import sink_options
         from pyspark_sealog.sink.writers import BatchWriter
 
@@ -106,7 +110,6 @@ class DefaultSource(DataSource):
         return BatchWriter(sink_options(self.options, streaming=False), schema)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamArrowWriter:
-        _require_pyspark(MINIMUM_PYSPARK_FOR_ALL, "writing to format('sealog')")
         from pyspark_sealog.sink.options import sink_options
         from pyspark_sealog.sink.writers import StreamWriter
 

@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import gc
-from functools import cache
-
-from pyspark import TaskContext
+import os
+import sys
+from functools import lru_cache
 
 
 def freeze_imported_objects() -> None:
-    """Exclude all objects that exist now from garbage collection, once per process and only inside a Spark task.
+    """In a worker that Spark reuses, exclude all objects that exist now from garbage collection.
 
-    Spark runs a full collection in the worker after every task. Without this call, each of them scans all the objects
-    that importing pandas, Arrow and PySpark created.
+    Spark runs a full collection in the worker after every task and every planning step. Without this call, each of them
+    scans all the objects that importing pandas, Arrow and PySpark created. A repeated call has an effect only if more
+    modules were imported in between.
     """
-    if TaskContext.get() is not None:
-        _freeze()
+    if os.environ.get("SPARK_REUSE_WORKER"):
+        _freeze(len(sys.modules))
 
 
-@cache
-def _freeze() -> None:
+@lru_cache(maxsize=1)
+def _freeze(_module_count: int) -> None:
     gc.collect()
     gc.freeze()

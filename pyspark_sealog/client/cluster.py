@@ -13,6 +13,7 @@ from uuid import UUID
 
 from pyspark_sealog.client.connection import Connection
 from pyspark_sealog.client.partitions import TopicPartition
+from pyspark_sealog.client.retry import retry
 from pyspark_sealog.client.settings import Address, ClientSettings
 from pyspark_sealog.errors import SealogError, UnknownTopicError
 from wire.admin import multi_producer as messages
@@ -22,8 +23,6 @@ from wire.errors import ErrorCode, KafkaError
 
 _TRANSACTION_COORDINATOR: Final = 1
 _BROKER_DEFAULT: Final = -1
-_FIRST_BACKOFF_S: Final = 0.05
-_MAX_BACKOFF_S: Final = 1.0
 
 T = TypeVar("T")
 
@@ -263,24 +262,16 @@ class Cluster:
             action: Describes the call in the error message.
             call: Must be idempotent. It is repeated after an OSError or a retriable KafkaError.
         """
-        deadline = time.monotonic() + self.settings.api_timeout_s
-        backoff_s = _FIRST_BACKOFF_S
-        while True:
-            try:
-                return call()
-            except AuthenticationError as error:
-                raise SealogError(f"authentication failed: {error}") from error
-            except (OSError, KafkaError) as error:
-                if isinstance(error, KafkaError) and not error.retriable:
-                    raise
-                self.reset()
-                if time.monotonic() + backoff_s > deadline:
-                    raise SealogError(
-                        f"{action} did not succeed within {self.settings.api_timeout_s:g} s "
-                        f"(kafka.default.api.timeout.ms) at {self.settings.servers_text}: {error}"
-                    ) from error
-            time.sleep(backoff_s)
-            backoff_s = min(backoff_s * 2, _MAX_BACKOFF_S)
+        settings = self.settings
+        return retry(f"{action} at {settings.servers_text}", call, settings.api_timeout_s, self._recover)
+
+    def _recover(self, error: Exception) -> bool:
+        if isinstance(error, AuthenticationError):
+            raise SealogError(f"authentication failed: {error}") from error
+        is_transient = error.retriable if isinstance(error, KafkaError) else isinstance(error, OSError)
+        if is_transient:
+            self.reset()
+        return is_transient
 
     def reset(self) -> None:
         """Drop all connections and cached leaders after a failure."""

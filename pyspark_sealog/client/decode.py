@@ -8,28 +8,36 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
+from msgspec import Struct
 from numpy.typing import NDArray
 from typing_extensions import Buffer
 
 from pyspark_sealog.client.varints import Bytes, Ints, read_varints
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import BATCH_HEADER_SIZE, COMPRESSION_NONE, BatchHeader, check_crc, parse_header
+from wire.records.batch import (
+    BATCH_HEADER_SIZE,
+    COMPRESSION_NONE,
+    LOG_APPEND_TIME_BIT,
+    BatchHeader,
+    check_crc,
+    parse_header,
+)
 from wire.records.compression import decompress
 from wire.records.encoding import DEFAULT_MAX_BYTES
 
 _GROUP_BYTES: Final = 16 * 1024 * 1024
 _NULL: Final = -1
 _MIN_RECORD_BYTES: Final = 6
-_MIN_LOCKSTEP_BATCHES: int = 100
+_MIN_LOCKSTEP_BATCHES: int = 25
 """Walking batches in lockstep is faster than one by one if a step covers this many batches on average."""
 
 
-@dataclass(frozen=True, slots=True)
-class Batch:
+class Batch(Struct, frozen=True, gc=False):
     """One record batch that is not decoded yet."""
 
     header: BatchHeader
@@ -117,7 +125,7 @@ def _decode(group: Sequence[Batch], first: int, stop: int, with_headers: bool) -
     data = np.frombuffer(memoryview(joined), dtype=np.uint8)
     starts, ends = _record_bounds(joined, data, group)
     headers_of = [batch.header for batch in group]
-    counts = [header.record_count for header in headers_of]
+    counts = np.array([header.record_count for header in headers_of])
 
     def of_batch(values: Sequence[int]) -> Ints:
         return np.repeat(np.array(values, dtype=np.int64), counts)
@@ -130,13 +138,11 @@ def _decode(group: Sequence[Batch], first: int, stop: int, with_headers: bool) -
     offsets = of_batch([header.base_offset for header in headers_of]) + offset_deltas
     if (np.diff(offsets) <= 0).any():
         raise _corrupt("offsets are not increasing")
-    log_append_time = of_batch([header.has_log_append_time for header in headers_of])
-    timestamps = of_batch(
-        [
-            header.max_timestamp if header.has_log_append_time else header.base_timestamp
-            for header in headers_of
-        ]
-    ) + np.where(log_append_time != 0, 0, deltas)
+    log_append_time = (of_batch([header.attributes for header in headers_of]) & LOG_APPEND_TIME_BIT) != 0
+    timestamps = of_batch([header.base_timestamp for header in headers_of]) + deltas
+    if log_append_time.any():
+        appended_at = of_batch([header.max_timestamp for header in headers_of])
+        timestamps = np.where(log_append_time, appended_at, timestamps)
     # Records outside the range are checked too, because one wrong length corrupts all records after it.
     key_starts, key_lengths = _field(data, at, ends)
     value_starts, value_lengths = _field(data, key_starts + np.maximum(key_lengths, 0), ends)
@@ -170,75 +176,82 @@ def _record_bounds(joined: Buffer, data: Bytes, group: Sequence[Batch]) -> tuple
     counts = np.array([batch.header.record_count for batch in group], dtype=np.int64)
     firsts = np.array([batch.start for batch in group], dtype=np.int64)
     limits = np.array([batch.end for batch in group], dtype=np.int64)
-    if counts.max() * _MIN_LOCKSTEP_BATCHES <= counts.sum():
-        starts, ends = _lockstep_bounds(data, counts, firsts, limits)
-    else:
-        begins = np.array(_length_positions(joined, group), dtype=np.int64)
-        sizes, starts = read_varints(data, begins)
-        ends = starts + _checked_sizes(sizes, starts, np.repeat(limits, counts))
-    batch_ends = ends[np.cumsum(counts) - 1]
-    if (batch_ends != limits).any():
+    try:
+        if counts.max() * _MIN_LOCKSTEP_BATCHES <= counts.sum():
+            begins = _lockstep_positions(data, counts, firsts)
+        else:
+            begins = np.array(_length_positions(joined, group), dtype=np.int64)
+    except IndexError:
+        raise _corrupt("the records end inside a varint") from None
+    sizes, starts = read_varints(data, begins)
+    if ((sizes < _MIN_RECORD_BYTES) | (sizes > np.repeat(limits, counts) - starts)).any():
+        raise _corrupt("a record is too short for its fields, or extends beyond its batch")
+    ends = starts + sizes
+    if (ends[np.cumsum(counts) - 1] != limits).any():
         raise _corrupt("a batch has bytes after its last record")
     return starts, ends
 
 
-def _lockstep_bounds(data: Bytes, counts: Ints, firsts: Ints, limits: Ints) -> tuple[Ints, Ints]:
+@cache
+def _record_sizes() -> NDArray[np.int16]:
+    """Map a record's first two bytes, little-endian, to its total size, or to 0 if its length field is longer."""
+    second, first = np.divmod(np.arange(1 << 16), 1 << 8)
+    two_bytes = np.where(second < 0x80, 2 + ((first & 0x7F | second << 7) >> 1), 0)
+    return np.where(first < 0x80, 1 + (first >> 1), two_bytes).astype(np.int16)
+
+
+def _lockstep_positions(data: Bytes, counts: Ints, firsts: Ints) -> Ints:
+    """Like `_length_positions`, for one record of each batch at a time."""
     # Sort by descending count, so the batches that have an nth record are always a prefix.
     order = np.argsort(-counts, kind="stable")
     slots = (np.cumsum(counts) - counts)[order]
-    at, limits, counts = firsts[order], limits[order], counts[order]
-    starts = np.empty(int(counts.sum()), dtype=np.int64)
-    ends = np.empty_like(starts)
-    alive = len(order)
-    for nth in range(int(counts[0])):
-        while counts[alive - 1] <= nth:
-            alive -= 1
-        sizes, start = read_varints(data, at[:alive])
-        end = start + _checked_sizes(sizes, start, limits[:alive])
-        starts[slots[:alive] + nth] = start
-        ends[slots[:alive] + nth] = end
-        at = end
-    return starts, ends
-
-
-def _length_positions(joined: Buffer, group: Sequence[Batch]) -> list[int]:
-    """Return the position of each record's length field. The caller validates the lengths."""
-    view = memoryview(joined)
-    begins: list[int] = []
-    began = begins.append
-    try:
-        for batch in group:
-            position = batch.start
-            for _ in range(batch.header.record_count):
-                began(position)
-                size = view[position]
-                if size < 0x80:
-                    position += 1 + (size >> 1)
-                    continue
-                byte = view[position + 1]
-                if byte < 0x80:
-                    position += 2 + ((size & 0x7F | byte << 7) >> 1)
-                    continue
-                size = size & 0x7F | (byte & 0x7F) << 7
-                shift = 14
-                position += 2
-                while byte > 0x7F:
-                    byte = view[position]
-                    position += 1
-                    size |= (byte & 0x7F) << shift
-                    shift += 7
-                    if shift > 35:
-                        raise _corrupt("a record's length is longer than 32 bits")
-                position += size >> 1
-    except IndexError:
-        raise _corrupt("the records end inside a varint") from None
+    at, remaining = firsts[order], counts[order].tolist()
+    byte_pairs = np.ndarray(max(len(data) - 1, 0), "<u2", data, strides=(1,))
+    record_sizes = _record_sizes()
+    begins = np.empty(int(counts.sum()), dtype=np.int64)
+    for nth in range(remaining[0]):
+        if remaining[-1] == nth:
+            del remaining[remaining.index(nth) :]
+            at, slots = at[: len(remaining)], slots[: len(remaining)]
+        begins[nth:][slots] = at
+        sizes = record_sizes.take(byte_pairs[at])
+        if np.count_nonzero(sizes) == len(sizes):
+            at += sizes
+        else:
+            lengths, starts = read_varints(data, at)
+            at = starts + lengths.clip(0, len(data))
     return begins
 
 
-def _checked_sizes(sizes: Ints, starts: Ints, limits: Ints) -> Ints:
-    if ((sizes < _MIN_RECORD_BYTES) | (sizes > limits - starts)).any():
-        raise _corrupt("a record is too short for its fields, or extends beyond its batch")
-    return sizes
+def _length_positions(joined: Buffer, group: Sequence[Batch]) -> list[int]:
+    """Return the position of each record's length field, or raise IndexError. The caller validates the lengths."""
+    view = memoryview(joined)
+    begins: list[int] = []
+    began = begins.append
+    for batch in group:
+        position = batch.start
+        for _ in range(batch.header.record_count):
+            began(position)
+            size = view[position]
+            if size < 0x80:
+                position += 1 + (size >> 1)
+                continue
+            byte = view[position + 1]
+            if byte < 0x80:
+                position += 2 + ((size & 0x7F | byte << 7) >> 1)
+                continue
+            size = size & 0x7F | (byte & 0x7F) << 7
+            shift = 14
+            position += 2
+            while byte > 0x7F:
+                byte = view[position]
+                position += 1
+                size |= (byte & 0x7F) << shift
+                shift += 7
+                if shift > 35:
+                    raise _corrupt("a record's length is longer than 32 bits")
+            position += size >> 1
+    return begins
 
 
 def _bounded(data: Bytes, at: Ints, ends: Ints) -> tuple[Ints, Ints]:
@@ -266,13 +279,13 @@ def _slices(source: pa.Buffer, starts: Ints, lengths: Ints, kind: pa.DataType | 
     """
     kind = kind or pa.binary()
     count = len(starts)
-    if not count:
-        return pa.array([], type=kind)
+    nulls = lengths == _NULL
+    if nulls.all():
+        return pa.nulls(count, kind)
     bounds = np.empty(2 * count, dtype=np.int32)
     bounds[0::2] = starts
     bounds[1::2] = starts + np.maximum(lengths, 0)
     pieces = pa.Array.from_buffers(kind, 2 * count - 1, [None, pa.py_buffer(bounds), source])
-    nulls = lengths == _NULL
     taken = pa.array(np.arange(0, 2 * count, 2, dtype=np.int32), mask=nulls if nulls.any() else None)
     return pieces.take(taken)
 

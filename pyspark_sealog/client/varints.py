@@ -23,10 +23,19 @@ def read_varints(data: Bytes, at: Ints) -> tuple[Ints, Ints]:
         KafkaError: CORRUPT_MESSAGE if a varint is longer than 64 bits.
     """
     first = data.take(at, mode="clip")
-    values = (first & 0x7F).astype(np.uint64)
     at = at + 1
-    unfinished = np.flatnonzero(first & 0x80)
-    shift = 7
+    if first.max(initial=0) < 0x80:
+        return _unzigzag(first.view(np.int8)), at
+    # Two bytes are common, and narrow arithmetic on all values is cheaper than selecting those that need it.
+    has_second = first >> 7
+    second = data.take(at, mode="clip") * has_second
+    at += has_second
+    short = (first & 0x7F) | (second & 0x7F).astype(np.int16) << 7
+    if second.max() < 0x80:
+        return _unzigzag(short), at
+    values = short.astype(np.uint64)
+    unfinished = np.flatnonzero(second > 0x7F)
+    shift = 14
     while len(unfinished):
         if shift > 63:
             raise KafkaError(ErrorCode.corrupt_message, "a varint is longer than 64 bits")
@@ -36,6 +45,10 @@ def read_varints(data: Bytes, at: Ints) -> tuple[Ints, Ints]:
         unfinished = unfinished[(byte & 0x80) != 0]
         shift += 7
     return (values >> np.uint64(1)).view(np.int64) ^ -(values & np.uint64(1)).view(np.int64), at
+
+
+def _unzigzag(values: NDArray[np.signedinteger[Any]]) -> Ints:
+    return ((values >> 1) ^ -(values & 1)).astype(np.int64)
 
 
 def varint_table(values: NDArray[Any]) -> tuple[Bytes, NDArray[np.bool_]]:

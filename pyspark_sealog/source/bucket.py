@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, TypeVar
 from pyspark_sealog.client.cluster import TopicInfo
 from pyspark_sealog.client.decode import Batch
 from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
+from pyspark_sealog.client.retry import retry
 from pyspark_sealog.errors import OptionError, SealogError, UnknownTopicError
 from pyspark_sealog.source.options import BucketOptions
 from storage.tiered import reader
@@ -25,8 +26,6 @@ from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 T = TypeVar("T")
 
-_FIRST_BACKOFF_S: Final = 0.05
-_MAX_BACKOFF_S: Final = 1.0
 _MANIFEST_AGE_S: Final = 1.0
 """How long `BucketLog` reuses a manifest. Spark polls a stream's end offsets many times per second."""
 
@@ -55,21 +54,12 @@ class Bucket:
 
     def retry(self, call: Callable[[], T]) -> T:
         """Repeat `call` while it raises StoreError. Raises SealogError for a damaged object or after the timeout."""
-        deadline = time.monotonic() + self._options.timeout_s
-        backoff_s = _FIRST_BACKOFF_S
-        while True:
-            try:
-                return call()
-            except CorruptObject as error:
-                raise SealogError(f"in {self._options.url}: {error}") from error
-            except StoreError as error:
-                if time.monotonic() + backoff_s > deadline:
-                    raise SealogError(
-                        f"reading {self._options.url} did not succeed within {self._options.timeout_s:g} s "
-                        f"(kafka.default.api.timeout.ms): {error}"
-                    ) from error
-            time.sleep(backoff_s)
-            backoff_s = min(backoff_s * 2, _MAX_BACKOFF_S)
+        return retry(f"reading {self._options.url}", call, self._options.timeout_s, self._recover)
+
+    def _recover(self, error: Exception) -> bool:
+        if isinstance(error, CorruptObject):
+            raise SealogError(f"in {self._options.url}: {error}") from error
+        return isinstance(error, StoreError)
 
     def read(self, directory: str, wanted: OffsetRange, *, committed: bool) -> Iterator[Chunk]:
         """Yield consecutive chunks from `wanted.start` on, for as long as the store has the next offset.

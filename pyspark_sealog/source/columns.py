@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Iterator
 from functools import cached_property
 from typing import Final
@@ -30,6 +31,8 @@ from pyspark_sealog.source.options import ColumnOptions
 
 _MAX_ROWS_PER_BATCH: Final = 16_384
 """Spark reads Arrow batches fastest at about this size."""
+_TARGET_BATCH_BYTES: Final = 3 << 20
+"""The JVM takes buffers of up to 4 MiB from a pool. It maps and clears new memory for each larger one."""
 
 
 class BatchBuilder:
@@ -99,8 +102,10 @@ class BatchBuilder:
             for field in self._arrow_schema
         ]
         batch = pa.RecordBatch.from_arrays(columns, schema=self._arrow_schema)
-        for start in range(0, batch.num_rows, _MAX_ROWS_PER_BATCH):
-            yield batch.slice(start, _MAX_ROWS_PER_BATCH)
+        pieces = max(math.ceil(batch.get_total_buffer_size() / _TARGET_BATCH_BYTES), 1)
+        rows = min(math.ceil(batch.num_rows / pieces) or 1, _MAX_ROWS_PER_BATCH)
+        for start in range(0, batch.num_rows, rows):
+            yield batch.slice(start, rows)
 
     def _decode(self, part: TopicPartition, records: Records) -> dict[str, pa.Array]:
         """Return the columns that have a registered schema, and the column `error` if it exists."""

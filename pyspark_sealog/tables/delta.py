@@ -36,6 +36,7 @@ class DeltaTable(Table):
     packages: ClassVar[dict[str, str]] = {
         "4.1": "io.delta:delta-spark_4.1_2.13:4.4.1",
         "4.2": "io.delta:delta-spark_4.2_2.13:4.4.1",
+        "4.3": "io.delta:delta-spark_4.3_2.13:4.5.0",
     }
     session_settings: ClassVar[dict[str, str]] = {
         "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",

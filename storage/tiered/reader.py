@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from crc32c import crc32c
+from msgspec import Struct
 
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Block, Entry, Extent, Manifest, Page, SegmentIndex
@@ -39,7 +40,7 @@ _BATCH_HEAD: Final = struct.Struct(">qi9xhi8xqq")
 _LENGTH_END: Final = 12
 
 
-class RemoteBatch(NamedTuple):
+class RemoteBatch(Struct, frozen=True, gc=False):
     """A record batch as clients receive it, and whether its transaction was aborted."""
 
     base_offset: int
