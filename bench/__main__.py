@@ -129,22 +129,36 @@ def _figure(name: str) -> click.Command:
     @click.option("--quick", is_flag=True, help="Smaller sizes.")
     @markdown_option
     @folder_option
-    def command(quick: bool, markdown_file: Path | None, data: Path | None, keep: Path | None = None) -> None:
+    def command(
+        quick: bool,
+        markdown_file: Path | None,
+        data: Path | None,
+        keep: Path | None = None,
+        only: str | None = None,
+    ) -> None:
+        if only and markdown_file:
+            raise click.UsageError(
+                "--markdown replaces the whole section, so it cannot be combined with --only"
+            )
         if keep is not None:
             keep.mkdir(parents=True, exist_ok=True)
-            _take(name, keep, quick, markdown_file)
+            _take(name, keep, quick, markdown_file, only)
             return
         with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
-            _take(name, Path(place), quick, markdown_file)
+            _take(name, Path(place), quick, markdown_file, only)
 
+    if parts := getattr(figure, "MEASUREMENTS", None):
+        click.option("--only", type=click.Choice(parts), help="Take only this measurement.")(command)
     return keep_option(command) if getattr(figure, "KEEPS", False) else command
 
 
-def _take(name: str, folder: Path, quick: bool, markdown_file: Path | None) -> None:
+def _take(name: str, folder: Path, quick: bool, markdown_file: Path | None, only: str | None = None) -> None:
     figure = FIGURES[name]
     where = machine.describe(folder)
-    result = figure.run(folder, **(figure.QUICK if quick else figure.FULL))
-    command = f"./run bench {name}{' --quick' if quick else ''}"
+    result = figure.run(
+        folder, **(figure.QUICK if quick else figure.FULL), **({"parts": [only]} if only else {})
+    )
+    command = f"./run bench {name}{' --quick' if quick else ''}{f' --only {only}' if only else ''}"
     result.notes.append(
         f"`{command}`, {where['date']}, sealog {where['sealog']}; {where['CPU']}, load {where['load before']} before; "
         f"{where['disk']}."

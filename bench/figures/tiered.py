@@ -6,7 +6,7 @@ import os
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -29,6 +29,7 @@ from storage.tiered.reader import list_topics
 from storage.tiered.urls import open_store
 
 SHORT = "Tiered storage: commits during uploads, Spark from the store, memory."
+MEASUREMENTS = ("commits", "memory", "spark")
 TINY = {"commit_s": 0.3, "rounds": 1, "rows": 400, "history_mib": 2, "segment_kib": 128}
 QUICK = {"commit_s": 6.0, "rounds": 3, "rows": 600_000, "history_mib": 512, "segment_kib": 1024}
 FULL = {"commit_s": 30.0, "rounds": 5, "rows": 3_000_000, "history_mib": 8192, "segment_kib": 1024}
@@ -43,7 +44,14 @@ _TIERED = {"remote.storage.enable": "true", "retention.ms": "-1"}
 
 
 def run(
-    folder: Path, *, commit_s: float, rounds: int, rows: int, history_mib: int, segment_kib: int
+    folder: Path,
+    *,
+    commit_s: float,
+    rounds: int,
+    rows: int,
+    history_mib: int,
+    segment_kib: int,
+    parts: Collection[str] = MEASUREMENTS,
 ) -> Result:
     result = Result(
         "tiered",
@@ -52,14 +60,17 @@ def run(
         "it runs at the lowest CPU priority and stores its objects in memory, so that its flushes do not delay the "
         "broker's. Records have 1 KB of random bytes.",
     )
-    with (
-        tempfile.TemporaryDirectory(dir="/dev/shm") as memory,
-        MinioProcess(Path(memory) / "minio", niceness=19) as minio,
-    ):
-        _commits(folder, minio, commit_s, rounds, result)
+    if "commits" in parts:
+        with (
+            tempfile.TemporaryDirectory(dir="/dev/shm") as memory,
+            MinioProcess(Path(memory) / "minio", niceness=19) as minio,
+        ):
+            _commits(folder, minio, commit_s, rounds, result)
     with MinioProcess(folder / "minio") as minio:
-        _memory(folder, minio, history_mib, segment_kib, result)
-        _spark(folder, minio, rows, rounds, result)
+        if "memory" in parts:
+            _memory(folder, minio, history_mib, segment_kib, result)
+        if "spark" in parts:
+            _spark(folder, minio, rows, rounds, result)
     return result
 
 

@@ -287,7 +287,11 @@ def _slices(source: pa.Buffer, starts: Ints, lengths: Ints, kind: pa.DataType | 
     bounds[1::2] = starts + np.maximum(lengths, 0)
     pieces = pa.Array.from_buffers(kind, 2 * count - 1, [None, pa.py_buffer(bounds), source])
     taken = pa.array(np.arange(0, 2 * count, 2, dtype=np.int32), mask=nulls if nulls.any() else None)
-    return pieces.take(taken)
+    if 2 * lengths.sum() > bounds[-1] - bounds[0]:
+        # `take` reserves the mean size of a piece for each index. That is too little here, and growing the result
+        # copies it. Null indices make it reserve enough.
+        taken = pa.concat_arrays([taken, pa.nulls(count, taken.type)])
+    return pieces.take(taken).slice(0, count)
 
 
 HEADERS_TYPE: Final = pa.list_(

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache
 from typing import Final, NamedTuple, TypeVar
 
 from pyspark_sealog.client.cluster import TopicInfo
@@ -20,12 +21,13 @@ from pyspark_sealog.source.options import BucketOptions
 from storage.tiered import reader
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import RemoteLog
-from storage.tiered.store import CorruptObject, ObjectNotFound, StoreError
+from storage.tiered.store import CorruptObject, ObjectNotFound, ObjectStore, StoreError
 from storage.tiered.urls import open_store
 from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 T = TypeVar("T")
 
+_MAX_OPEN_STORES: Final = 4
 _MANIFEST_AGE_S: Final = 1.0
 """How long `BucketLog` reuses a manifest. Spark polls a stream's end offsets many times per second."""
 
@@ -38,6 +40,12 @@ class Chunk(NamedTuple):
     end: int
 
 
+@lru_cache(maxsize=_MAX_OPEN_STORES)
+def _shared_store(url: str, options: frozenset[tuple[str, str]]) -> ObjectStore:
+    """A worker's tasks share a client, so that each need not load certificates, get credentials and connect."""
+    return open_store(url, dict(options))
+
+
 class Bucket:
     """The object store of a query. Requests are retried for `kafka.default.api.timeout.ms`.
 
@@ -48,7 +56,7 @@ class Bucket:
     def __init__(self, options: BucketOptions) -> None:
         self._options = options
         try:
-            self.store = open_store(options.url, options.store_options)
+            self.store = _shared_store(options.url, frozenset(options.store_options.items()))
         except StoreError as error:
             raise OptionError(f"option remoteStorage: {error}") from error
 

@@ -189,6 +189,20 @@ def test_a_stream_obeys_the_rate_limit_reports_its_lag_and_resumes(
     assert sum(one["numInputRows"] for one in done) == 10
 
 
+@pytest.mark.soak
+def test_a_stream_resumes_from_its_checkpoint_whatever_its_starting_options_say(
+    spark: SparkSession, topics: Topics, sealog: Sealog, tmp_path: Path
+) -> None:
+    topic = topics.create()
+    for round_, starting in enumerate([{topic: {"0": 4}}, {topic: {"0": -1}}, {topic: {"7": 0}}]):
+        topics.append_numbers(topic, range(10 * round_, 10 * round_ + 10))
+        options = sealog(subscribe=topic, startingOffsets=json.dumps(starting))
+        run(spark.readStream.format("sealog").options(**options).load(), tmp_path)
+    assert numbers(spark.read.parquet(str(tmp_path / "out"))) == [*range(4, 30)]
+    with pytest.raises(Exception, match="must list exactly the subscribed partitions"):
+        run(spark.readStream.format("sealog").options(**options).load(), tmp_path / "new")
+
+
 def test_errors_reach_the_user_through_spark(spark: SparkSession, sealog: Sealog) -> None:
     with pytest.raises(Exception, match="did you mean subscribe"):
         load(spark, sealog(subscrib="t"))

@@ -6,6 +6,7 @@ import struct
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
+import pyspark
 import pytest
 
 from pyspark_sealog.client.partitions import LATEST, TopicPartition
@@ -56,6 +57,31 @@ def test_the_start_is_resolved_once_even_if_the_first_batch_is_replayed(
         assert following == {topic: {"0": 15, "1": 5}}
         assert read_numbers(planner, planner.partitions(end, following)) == [*range(10, 20)]
         planner.stop()
+
+
+def test_a_stream_on_pyspark_4_1_is_not_told_where_a_batch_starts(
+    admin: Topics, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pyspark, "__version__", "4.1.4")
+    with pytest.raises(OptionError, match=r"maxOffsetsPerTrigger needs PySpark 4\.2"):
+        stream_reader(admin.options(subscribe=topic, maxOffsetsPerTrigger=5))
+    reader = stream_reader(admin.options(subscribe=topic, minOffsetsPerTrigger=2))
+    first = reader.latestOffset()
+    admin.append_numbers(topic, [10])
+    assert reader.latestOffset() == first, "one record is below minOffsetsPerTrigger"
+    admin.append_numbers(topic, [11])
+    assert reader.partitions(reader.initialOffset(), first) == []
+    assert read_numbers(reader, reader.partitions(first, reader.latestOffset())) == [10, 11]
+    reader.stop()
+    # The starting options matter only if Spark then plans from the initial offset.
+    for starting in ("latest", json.dumps({topic: {"7": 0}})):
+        restarted = stream_reader(admin.options(subscribe=topic, startingOffsets=starting))
+        end = restarted.latestOffset()
+        assert restarted.latestOffset() == end, "without new records there is no new batch"
+        assert read_numbers(restarted, restarted.partitions(first, end)) == [10, 11]
+        restarted.stop()
+    with pytest.raises(OptionError, match=f"{topic}-7 is not subscribed.*with a new checkpoint"):
+        restarted.partitions(restarted.initialOffset(), end)
 
 
 def test_available_now_from_latest_tolerates_records_that_arrive_while_it_starts(

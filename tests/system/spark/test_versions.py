@@ -39,8 +39,17 @@ def test_iceberg_tables_on_pyspark_4_1(tmp_path: Path) -> None:
     assert list(tmp_path.rglob("v*.metadata.json")), "the tests wrote no Iceberg table"
 
 
-def test_delta_tables_on_pyspark_4_1(tmp_path: Path) -> None:
-    run_tests("4.1.4", "delta", tmp_path / "tests", str(HERE / "tables"))
+@pytest.mark.parametrize("version", ["4.1.4", "4.3.0"])
+def test_delta_tables(version: str, tmp_path: Path) -> None:
+    run_tests(version, "delta", tmp_path / "tests", str(HERE / "tables"))
+    assert list(tmp_path.rglob("_delta_log")), "the tests wrote no Delta table"
+
+
+def test_the_source_and_the_sink_on_pyspark_4_1(tmp_path: Path) -> None:
+    paths = [str(HERE / name) for name in ("test_source.py", "test_sink.py")]
+    # These two need maxOffsetsPerTrigger, which the source refuses on this version.
+    selection = "not obeys_the_rate_limit and not lost_commit_response"
+    run_tests("4.1.4", "delta", tmp_path / "tests", "--soak", "-k", selection, *paths)
 
 
 def test_the_source_and_the_sink_on_pyspark_4_3(tmp_path: Path) -> None:

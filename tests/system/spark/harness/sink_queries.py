@@ -49,12 +49,14 @@ def batches_stay_atomic(address: str, topic: str) -> Iterator[None]:
 def stream(
     spark: SparkSession, address: str, source: str, tasks: int = 2, per_batch: int = BATCH
 ) -> DataFrame:
+    """On PySpark 4.1, which has no rate limit, a batch holds all the input that exists."""
+    limit = {} if spark.version.startswith("4.1.") else {"maxOffsetsPerTrigger": per_batch}
     return (
         spark.readStream.format("sealog")
         .option("kafka.bootstrap.servers", address)
         .option("subscribe", source)
         .option("startingOffsets", "earliest")
-        .option("maxOffsetsPerTrigger", per_batch)
+        .options(**limit)
         .option("minPartitions", tasks)
         .load()
         .select("key", F.col("value"))

@@ -114,8 +114,9 @@ def test_corrupt_records_are_handled_like_the_reference_decoder_does(seed: int) 
     assert outcome(columns) == expected
 
 
-def test_varints_round_trip() -> None:
-    numbers = [0, 1, -1, 63, 64, -64, -65, 8191, 8192, 1 << 31, -(1 << 31), (1 << 63) - 1, -(1 << 63)]
+@pytest.mark.parametrize("count", [5, 8, 13], ids=["one byte", "two bytes", "any length"])
+def test_varints_round_trip(count: int) -> None:
+    numbers = [0, 1, -1, 63, -64, 64, -65, 8191, 8192, 1 << 31, -(1 << 31), (1 << 63) - 1, -(1 << 63)][:count]
     data = bytearray()
     starts = []
     for number in numbers:
