@@ -15,7 +15,7 @@ import pyspark
 from pyspark.sql.datasource import DataSource
 
 from pyspark_sealog.errors import OptionError, SealogError
-from pyspark_sealog.worker_gc import freeze_imported_objects
+from pyspark_sealog.worker_memory import tune_worker_memory
 
 if TYPE_CHECKING:
     from pyspark.sql.datasource import DataSourceArrowWriter, DataSourceReader, DataSourceStreamArrowWriter
@@ -67,7 +67,7 @@ class DefaultSource(DataSource):
 
     def schema(self) -> StructType:
         schema = self._builder.schema
-        freeze_imported_objects()  # Every planning step of a read comes through here.
+        tune_worker_memory()  # Every planning step of a read comes through here.
         return schema
 
     def reader(self, schema: StructType) -> DataSourceReader:

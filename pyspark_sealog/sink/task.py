@@ -20,7 +20,7 @@ from pyspark_sealog.sink.member_ids import MemberIds
 from pyspark_sealog.sink.options import SinkOptions
 from pyspark_sealog.sink.producer import Producer
 from pyspark_sealog.sink.rows import Router, TopicRows
-from pyspark_sealog.worker_gc import freeze_imported_objects
+from pyspark_sealog.worker_memory import tune_worker_memory
 from wire.admin import multi_producer as messages
 from wire.errors import KafkaError
 
@@ -66,7 +66,7 @@ def write_task(options: SinkOptions, attempt: Attempt, batches: Iterable[pa.Reco
         SealogError: A row is invalid, the attempt was superseded, or retries timed out.
         KafkaError: The broker refused a request.
     """
-    freeze_imported_objects()
+    tune_worker_memory()
     digest = RowDigest()
     remaining = (batch for batch in batches if batch.num_rows)
     first = next(remaining, None)

@@ -14,7 +14,7 @@ from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SegmentOptions
 from pyspark_sealog.source.segment_files import SegmentRange, Topic, committed_batches, find_topics
-from pyspark_sealog.worker_gc import freeze_imported_objects
+from pyspark_sealog.worker_memory import tune_worker_memory
 
 
 class SegmentPartition(InputPartition):
@@ -64,7 +64,7 @@ class SegmentReader(DataSourceReader):
         ]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        freeze_imported_objects()
+        tune_worker_memory()
         assert isinstance(partition, SegmentPartition)
         builder = self._builder
         for source in partition.ranges:

@@ -23,7 +23,7 @@ from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.logs import Log, Uploaded, open_log
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import report_data_loss
-from pyspark_sealog.worker_gc import freeze_imported_objects
+from pyspark_sealog.worker_memory import tune_worker_memory
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
@@ -63,7 +63,7 @@ def read_partition(
         SealogError: Retries timed out, an object in the store is damaged, or a record cannot be decoded.
         KafkaError: The broker refused a request, or a batch is corrupt.
     """
-    freeze_imported_objects()
+    tune_worker_memory()
     assert isinstance(partition, RangePartition)
     if partition.range is None:
         return

@@ -45,6 +45,8 @@ _SPARKS_OWN_GROUPS: Final = (
 )
 """Dependencies of the runtimes that Spark already has. Downloading them would also fail for many users of Maven,
 because Spark gives up on a library of which ~/.m2 has the POM but not the jar."""
+_UNAVAILABLE_GROUPS: Final = {DeltaTable.packages["4.3"]: ("io.unitycatalog",)}
+"""Delta Lake 4.5.0 depends on a Unity Catalog client that Maven Central lacks. The job works without it."""
 
 
 def session_settings(table_class: type[Table], conf: Mapping[str, str], spark_version: str) -> dict[str, str]:
@@ -62,7 +64,8 @@ def session_settings(table_class: type[Table], conf: Mapping[str, str], spark_ve
                 f"{spark_version}. Install that version, or name a runtime with --conf spark.jars.packages=..."
             )
         settings["spark.jars.packages"] = package
-        settings.setdefault("spark.jars.excludes", ",".join(f"{group}:*" for group in _SPARKS_OWN_GROUPS))
+        excluded = (*_SPARKS_OWN_GROUPS, *_UNAVAILABLE_GROUPS.get(package, ()))
+        settings.setdefault("spark.jars.excludes", ",".join(f"{group}:*" for group in excluded))
     return settings
 
 

@@ -36,6 +36,7 @@ def test_the_default_runtime_of_delta_is_the_tested_one() -> None:
 
 def test_libraries_are_only_excluded_from_the_default_download() -> None:
     assert "org.slf4j:*" in session_settings(DeltaTable, {}, "4.2.0")["spark.jars.excludes"].split(",")
+    assert "io.unitycatalog:*" in session_settings(DeltaTable, {}, "4.3.0")["spark.jars.excludes"].split(",")
     own = {"spark.jars.packages": "org.apache.hadoop:hadoop-aws:3.5.0"}
     assert "spark.jars.excludes" not in session_settings(DeltaTable, own, "4.2.0")
 
