@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from broker.api import api_versions
@@ -48,6 +49,7 @@ from broker.api.groups import (
     sync_group,
 )
 from broker.api.security import acls, credentials, quotas, sasl
+from broker.api.shard_calls import ShardKey, refuse_with
 from broker.api.transactions import (
     add_offsets_to_txn,
     add_partitions_to_txn,
@@ -129,7 +131,13 @@ class Api(NamedTuple):
     handler: Handler
     permissions: Rule
     """Checked before the handler runs, so the handler gets only the authorized part of a request."""
-    runs_on: RunsOn = RunsOn.CONTROLLER
+    runs_on: RunsOn | ShardKey = RunsOn.CONTROLLER
+    """With a `ShardKey`, the handler's context is the coordinator shard that the key selects."""
+
+
+GROUP_ID: Final = attrgetter("group_id")
+OF_GROUP: Final = ShardKey(GROUP_ID, refuse_with())
+OF_PRODUCER: Final = ShardKey(attrgetter("transactional_id"), refuse_with(producer_id=-1, producer_epoch=-1))
 
 
 API_TABLE: Final[Mapping[int, Api]] = {
@@ -151,18 +159,22 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.OFFSET_COMMIT: Api(
         offset_commit.handle,
         requires(need(READ, GROUP, "group_id", COMMITTED.refuse_all), need_on_each(READ, TOPIC, COMMITTED)),
-        runs_on=RunsOn.SHARD,
+        runs_on=ShardKey(GROUP_ID, offset_commit.refuse_all),
     ),
     ApiKey.OFFSET_FETCH: Api(
         offset_fetch.handle, requires(coordinator_checks.offset_fetch), runs_on=RunsOn.SHARD
     ),
-    ApiKey.FIND_COORDINATOR: Api(find_coordinator.handle, requires(coordinator_checks.find_coordinator)),
-    ApiKey.JOIN_GROUP: Api(
-        join_group.handle, requires(in_group(READ, protocol_name="")), runs_on=RunsOn.SHARD
+    ApiKey.FIND_COORDINATOR: Api(
+        find_coordinator.handle, requires(coordinator_checks.find_coordinator), runs_on=RunsOn.ANY_NODE
     ),
-    ApiKey.HEARTBEAT: Api(heartbeat.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
-    ApiKey.LEAVE_GROUP: Api(leave_group.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
-    ApiKey.SYNC_GROUP: Api(sync_group.handle, requires(in_group(READ)), runs_on=RunsOn.SHARD),
+    ApiKey.JOIN_GROUP: Api(
+        join_group.handle,
+        requires(in_group(READ, protocol_name="")),
+        runs_on=ShardKey(GROUP_ID, join_group.refuse),
+    ),
+    ApiKey.HEARTBEAT: Api(heartbeat.handle, requires(in_group(READ)), runs_on=OF_GROUP),
+    ApiKey.LEAVE_GROUP: Api(leave_group.handle, requires(in_group(READ)), runs_on=OF_GROUP),
+    ApiKey.SYNC_GROUP: Api(sync_group.handle, requires(in_group(READ)), runs_on=OF_GROUP),
     ApiKey.DESCRIBE_GROUPS: Api(
         describe_groups.handle,
         requires(need_on_each(DESCRIBE, GROUP, GROUPS), coordinator_checks.group_operations),
@@ -183,7 +195,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
         runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.INIT_PRODUCER_ID: Api(
-        init_producer_id.handle, requires(coordinator_checks.init_producer_id), runs_on=RunsOn.SHARD
+        init_producer_id.handle, requires(coordinator_checks.init_producer_id), runs_on=OF_PRODUCER
     ),
     ApiKey.OFFSET_FOR_LEADER_EPOCH: Api(
         offset_for_leader_epoch.handle,
@@ -195,17 +207,19 @@ API_TABLE: Final[Mapping[int, Api]] = {
         runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.ADD_PARTITIONS_TO_TXN: Api(
-        add_partitions_to_txn.handle, requires(coordinator_checks.add_partitions_to_txn), runs_on=RunsOn.SHARD
+        add_partitions_to_txn.handle,
+        requires(coordinator_checks.add_partitions_to_txn),
+        runs_on=ShardKey(add_partitions_to_txn.transactional_id, add_partitions_to_txn.refuse_all),
     ),
     ApiKey.ADD_OFFSETS_TO_TXN: Api(
         add_offsets_to_txn.handle,
         requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error()), in_group(READ)),
-        runs_on=RunsOn.SHARD,
+        runs_on=ShardKey(attrgetter("transactional_id"), refuse_with()),
     ),
     ApiKey.END_TXN: Api(
         end_txn.handle,
         requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error())),
-        runs_on=RunsOn.SHARD,
+        runs_on=OF_PRODUCER,
     ),
     ApiKey.WRITE_TXN_MARKERS: Api(
         write_txn_markers.handle,
@@ -219,7 +233,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
             need(READ, GROUP, "group_id", COMMITTED.refuse_all),
             need_on_each(READ, TOPIC, COMMITTED),
         ),
-        runs_on=RunsOn.SHARD,
+        runs_on=ShardKey(GROUP_ID, txn_offset_commit.refuse_all),
     ),
     ApiKey.DESCRIBE_ACLS: Api(acls.describe, requires(need_on_cluster(DESCRIBE, error()))),
     ApiKey.CREATE_ACLS: Api(
@@ -261,7 +275,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.OFFSET_DELETE: Api(
         offset_delete.handle,
         audited(in_group(DELETE), coordinator_checks.offset_delete(need_on_each(READ, TOPIC, COMMITTED))),
-        runs_on=RunsOn.SHARD,
+        runs_on=OF_GROUP,
     ),
     ApiKey.DESCRIBE_CLIENT_QUOTAS: Api(
         quotas.describe, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
@@ -304,7 +318,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.CONSUMER_GROUP_HEARTBEAT: Api(
         consumer_group_heartbeat.handle,
         requires(in_group(READ), coordinator_checks.subscription),
-        runs_on=RunsOn.SHARD,
+        runs_on=OF_GROUP,
     ),
     ApiKey.CONSUMER_GROUP_DESCRIBE: Api(
         consumer_group_describe.handle,
@@ -321,7 +335,9 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: Api(
         describe_topic_partitions.handle, requires(topic_checks.describe_topic_partitions)
     ),
-    ApiKey.SEALOG_MULTI_PRODUCER: Api(multi_producer.handle, MULTI_PRODUCER_API, runs_on=RunsOn.SHARD),
+    ApiKey.SEALOG_MULTI_PRODUCER: Api(
+        multi_producer.handle, MULTI_PRODUCER_API, runs_on=ShardKey(attrgetter("sink"), multi_producer.refuse)
+    ),
     ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, runs_on=RunsOn.ANY_NODE),
     ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
     ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),

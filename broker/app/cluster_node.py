@@ -26,8 +26,9 @@ from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
 from broker.coordinator.expiry import Expiry
-from broker.coordinator.local_shards import LocalShards
+from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
+from broker.coordinator.range_term import ShardHost
 from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
 from broker.coordinator.totals import ShardTotals
@@ -216,7 +217,7 @@ class ClusterNode:
                 on_open=self._on_replica_opened,
                 on_gone=self._on_replica_gone,
                 on_progress=self._on_progress,
-                on_sealed=lambda group: self.cleanup.changed(group),
+                on_sealed=self._on_sealed,
                 on_leader=self._leader_changed,
                 on_end=self._on_range_retired,
             ),
@@ -254,7 +255,17 @@ class ClusterNode:
             default_replication_factor=config.default_replication_factor,
             has_peers=bool(peers),
         )
-        self.shards = LocalShards()
+        self.shards = ShardManager(
+            scheduler,
+            self.replica_manager,
+            self.view,
+            ShardHost(
+                make_shard=lambda *args: CoordinatorShard(*args, self.shard_services),
+                loss_term=self.view.loss_term,
+                metadata_index=lambda: self.metadata.replicated.applied_lsn,
+                await_metadata=self._await_metadata,
+            ),
+        )
         self.transactions = TransactionServices(
             scheduler,
             self.rpc,
@@ -262,8 +273,6 @@ class ClusterNode:
             self.view,
             self.shards,
             self.metadata_barrier,
-            shard_of=lambda name: 0,
-            shard_leader=lambda number: self._controller_id(),
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
@@ -371,8 +380,8 @@ class ClusterNode:
                 self._controller_id,
                 max_per_owner=config.limits.producer_ids_per_principal,
             ),
-            shard_of=self.transactions.shard_of,
-            shard_leader=self.transactions.shard_leader,
+            shard_of=self.shards.number_of,
+            shard_leader=self.view.shard_leader,
             routes=self.transactions.exchange,
         )
         self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards, self.metadata_barrier)
@@ -393,6 +402,7 @@ class ClusterNode:
             fetch_sessions=FetchSessionCache(scheduler, config, new_uuid),
             tiering=self.tiering,
             producer_ids=self.shard_services.producer_ids,
+            shards=self.shards,
         )
         self._records = RecordWatch(
             self.topics,
@@ -424,6 +434,7 @@ class ClusterNode:
                 and self.node.controller
                 and self.view.shard_count
                 and self.replica_manager.leads_all
+                and self.shards.has_loaded_readable
             ):
                 await sleep(self._scheduler, SERVING_POLL_MS)
             # An interrupted split or merge would make clients retry. On a failing disk it may never finish.
@@ -482,6 +493,14 @@ class ClusterNode:
         await catch_up(self._scheduler, self.rpc, self.metadata)
         await next_iteration(self._scheduler)  # as in `_join`
 
+    async def _await_metadata(self, index: int) -> None:
+        """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""
+        while not self._has_caught_up:
+            await sleep(self._scheduler, SERVING_POLL_MS)
+        if self.metadata.replicated.applied_lsn < index:
+            await catch_up(self._scheduler, self.rpc, self.metadata)
+        await next_iteration(self._scheduler)  # as in `_join`
+
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
         self.metadata.join(self.host, state, Membership(frozenset(self.membership.join.bootstrap.founders)))
@@ -527,6 +546,7 @@ class ClusterNode:
     def _on_replica_opened(self, group: int) -> None:
         self.topics.opened(group)
         self.log_starts.opened(group)
+        self.shards.opened(group)
         self.cleanup.changed(group)
         self.reassigner.touch(group)
 
@@ -534,7 +554,12 @@ class ClusterNode:
         self.topics.gone(group)
         self.transactions.participants.leader_changed(group)
 
+    def _on_sealed(self, group: int) -> None:
+        self.cleanup.changed(group)
+        self.shards.sealed(group)
+
     def _on_range_retired(self, group: int) -> None:
+        self.shards.leader_changed(group)
         self.leaderships.changed([group])
         self._reconciles.wake()
 
@@ -577,6 +602,7 @@ class ClusterNode:
 
     def _leader_changed(self, group: int) -> None:
         self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
+        self.shards.leader_changed(group)
         self.transactions.participants.leader_changed(group)
         self.topics.wake(group)
         self.reassigner.touch(group)
@@ -610,18 +636,9 @@ class ClusterNode:
             leaders=LeaderClient(
                 self.rpc, term_tasks, self.view.leader_of, lambda group: group in self.topics.ranges
             ),
-            load_shard=lambda: CoordinatorShard(
-                store,
-                0,
-                term,
-                self.metadata.group.raft.loss_term,
-                term_tasks,
-                self.shard_services,
-            ),
         )
 
     def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
-        self.shards.add(controller.shard)
         self.node.serve_as(controller, self.metadata.begin_confirmation)
         if self.view.has_peers:
             MemberChanges(
@@ -637,9 +654,6 @@ class ClusterNode:
 
     def _stop_serving(self, term_tasks: TermTasks) -> None:
         self.node.serve_as(None)
-        self.shards.remove(0)
-        if self._metadata_leader.controller is not None:
-            self._metadata_leader.controller.shard.close()
         self.rpc.cancel_calls(term_tasks)
         self.membership.directory.extra_addresses = {}
 
@@ -707,6 +721,7 @@ class ClusterNode:
         """Transfer all leaderships so that clients need not wait for elections. The node never campaigns again."""
         self.membership.is_stopping = True
         self.membership.directory.tick()
+        self.shards.flush()
         for group in self.host.groups.values():
             group.raft.may_campaign = False
         self._tasks.spawn(self._transfer_all_leaderships(done))
@@ -730,6 +745,7 @@ class ClusterNode:
             if any(replica is not None and replica.would_miss_close_checkpoint for replica in replicas):
                 await sleep(self._scheduler, self._heartbeat_ms)
         self.leaderships.close()
+        self.shards.close()
         self._metadata_leader.follow()
         # A replica that this process has not opened may still have unflushed writes of a killed one.
         has_opened_all = self.has_started and self.replica_manager.is_intact

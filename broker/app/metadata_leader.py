@@ -54,7 +54,7 @@ class MetadataLeader:
         self._lead_all(store, term, term_tasks)
 
     def _lead_all(self, store: MetaStore, term: int, term_tasks: TermTasks) -> None:
-        """Wait for all topics first: the coordinator treats writes to an unknown topic as deleted."""
+        """Wait for all topics and ranges first, because the controller decides by this node's view of them."""
         if not (self._knows_all(store) and store.takes()):
             term_tasks.call_later(POLL_MS, self._lead_all, store, term, term_tasks)
             return

@@ -12,7 +12,7 @@ from broker.api.admin.cluster import describe_nodes, describe_range
 from broker.api.context import NodeContext
 from broker.app.request_router import RequestRouter
 from broker.config.listeners import join_address
-from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.manager import ShardManager
 from broker.metadata.cluster_view import METADATA, range_name
 from broker.metadata.node_registry import NodeRegistry
 from broker.monitoring.probe import TieringStats
@@ -41,12 +41,10 @@ class ProbedClusterNode(Protocol):
     metadata: MetadataGroup
     replica_manager: ReplicaManager
     view: RangesView
+    shards: ShardManager
     cleanup: ReplicaCleanup
     tiering: Tiering
     rebuilds: RebuildDriver
-
-    @property
-    def shards(self) -> Iterable[CoordinatorShard]: ...
 
     @property
     def has_started(self) -> bool: ...
@@ -89,7 +87,7 @@ class ClusterProbe:
         return self._node().cluster.leads(partition)
 
     def open_transactions(self) -> Iterator[Transaction]:
-        for shard in list(self._member.shards):
+        for shard in self._member.shards:
             found = {*shard.coordinator.open_transactions(), *shard.coordinator.committing}
             yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
 
@@ -100,7 +98,7 @@ class ClusterProbe:
         )
 
     def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
-        for shard in list(self._member.shards):
+        for shard in self._member.shards:
             for group in shard.offsets.group_ids():
                 for (topic, index), committed in shard.offsets.all_committed(group):
                     yield group, topic, index, committed.offset

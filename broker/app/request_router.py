@@ -1,7 +1,7 @@
 """Decides where each Kafka request is handled on a cluster node.
 
-The APIs marked `RunsOn.ANY_NODE` are answered from the local replicas and view of the cluster. The others need the
-controller: they run here if this node is the controller, and are forwarded otherwise.
+The API table says whether a request is answered from the local replicas and view of the cluster, by a coordinator shard
+(`broker.api.shard_calls`), or by the controller. Other nodes forward the controller's requests to it.
 
 Writes wait while a split, a merge or a leadership transfer is in progress. A starting node forwards Metadata and delays
 data requests until it has caught up with the metadata. A deposed controller closes the connections that wait for it
@@ -23,12 +23,13 @@ from broker.api.context import AdminContext, CoordinatorContext, DataContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
-from broker.api.groups import list_groups
-from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Handler, RunsOn
-from broker.api.transactions import init_producer_id, list_transactions
+from broker.api.shard_calls import ShardCalls, ShardKey
+from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, Handler, RunsOn
+from broker.api.transactions import init_producer_id
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
+from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE
@@ -47,7 +48,7 @@ from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
-from wire.errors import ErrorCode, KafkaError
+from wire.errors import KafkaError
 
 BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
 """`MetadataGroup.begin_confirmation`."""
@@ -60,6 +61,13 @@ CHECKED_PER_STEP: Final = 500
 RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
 """How long a request waits for a split or merge to finish, or for this node to catch up."""
+
+
+def _first_key(request: Any) -> str:  # TEMPORARY
+    for name in ("group_id", "groups", "groups_names", "group_ids", "transactional_ids"):
+        if found := getattr(request, name, None):
+            return found if isinstance(found, str) else getattr(found[0], "group_id", found[0])
+    return ""
 
 
 class RequestRouter:
@@ -82,7 +90,9 @@ class RequestRouter:
         fetch_sessions: FetchSessionCache,
         tiering: Tiering,
         producer_ids: ProducerIds,
+        shards: ShardManager,
     ) -> None:
+        self.shards = ShardCalls(scheduler, shards)
         self._producer_ids = producer_ids
         self.monitor = monitor
         self.fetch_sessions = fetch_sessions
@@ -111,20 +121,12 @@ class RequestRouter:
         }
         self.permissions = PERMISSIONS
         self.handlers: dict[int, Handler] = {
-            **{
-                key: api.handler if api.runs_on is RunsOn.ANY_NODE else self._at_the_leader(api.handler)
-                for key, api in API_TABLE.items()
-            },
+            **{key: self._route(api) for key, api in API_TABLE.items()},
             **{key: self._when_caught_up(handler) for key, handler in self._of_data.items()},
             ApiKey.API_VERSIONS: self._api_versions,
             ApiKey.METADATA: self._metadata,
-            ApiKey.INIT_PRODUCER_ID: self._init_producer_id(
-                self._at_the_leader(HANDLERS[ApiKey.INIT_PRODUCER_ID])
-            ),
-            ApiKey.FIND_COORDINATOR: self._find_coordinator,
+            ApiKey.INIT_PRODUCER_ID: self._init_producer_id(self._route(API_TABLE[ApiKey.INIT_PRODUCER_ID])),
             ApiKey.DESCRIBE_CONFIGS: self._describe_configs,
-            ApiKey.LIST_GROUPS: self._list(list_groups.handle, list_groups.answer_empty),
-            ApiKey.LIST_TRANSACTIONS: self._list(list_transactions.handle, list_transactions.answer_empty),
         }
 
     @property
@@ -135,6 +137,13 @@ class RequestRouter:
     @property
     def cluster_id(self) -> str:
         return self._cluster_id()
+
+    def _route(self, api: Api) -> Handler:
+        if isinstance(api.runs_on, ShardKey):
+            return self.shards.route(api.handler, api.runs_on)
+        if api.runs_on is RunsOn.SHARD:  # TEMPORARY
+            return self.shards.route(api.handler, ShardKey(_first_key, lambda call, *_: call.disconnect("")))
+        return api.handler if api.runs_on is RunsOn.ANY_NODE else self._at_the_leader(api.handler)
 
     # The controller.
 
@@ -149,14 +158,11 @@ class RequestRouter:
             if not call.answered and not call.abandoned:
                 call.disconnect("another node leads the metadata now")
 
-    def _at_the_leader(self, handler: Handler, elsewhere: Handler | None = None) -> Handler:
-        """Run `handler` on the controller. Other nodes run `elsewhere` if given, and otherwise forward the request."""
+    def _at_the_leader(self, handler: Handler) -> Handler:
+        """Run `handler` on the controller. Other nodes forward the request."""
 
         def handle(node: Any, call: Call, request: Any) -> None:
             controller = self.controller
-            if controller is None and elsewhere is not None:
-                elsewhere(node, call, request)
-                return
             if controller is None:
                 forward(self._relay, call, request)
                 return
@@ -168,23 +174,11 @@ class RequestRouter:
                 # The handler may answer from memory, which a newer controller may have overtaken. Metadata is exempt,
                 # because clients expect it to be stale at times.
                 call.confirm_before_answer(self._begin_confirmation())
-            on_shard = API_TABLE[call.api_key].runs_on is RunsOn.SHARD
-            handler(controller.shard if on_shard else controller, call, request)
+            handler(controller, call, request)
             if not call.answered:
                 self._remember(call)
 
         return handle
-
-    def _list(self, handler: Handler, answer_empty: Callable[[Call, Any, ErrorCode], None]) -> Handler:
-        """Clients send ListGroups and ListTransactions to every broker and concatenate, so only the coordinator
-        lists."""
-
-        def elsewhere(node: Any, call: Call, request: Any) -> None:
-            # While no other node coordinates, the client must retry: it would take empty lists for the whole truth.
-            loading = self.cluster.controller() in (NO_NODE, self.cluster.node_id)
-            answer_empty(call, request, ErrorCode.coordinator_load_in_progress if loading else ErrorCode.none)
-
-        return self._at_the_leader(handler, elsewhere)
 
     def _remember(self, call: Call) -> None:
         if len(self._asked) >= self._most_asked:
@@ -281,18 +275,6 @@ class RequestRouter:
             metadata.describe(self, call, request)
         else:
             self._at_the_leader(HANDLERS[ApiKey.METADATA])(node, call, request)
-
-    def _find_coordinator(self, node: Any, call: Call, request: Any) -> None:
-        """Name the controller, or wait briefly for one and otherwise disconnect.
-
-        Never returns COORDINATOR_NOT_AVAILABLE: after three of those, librdkafka 2.16 ignores its timeouts and waits
-        until a connection opens or closes (rdkafka_coord.c).
-        """
-        controller = self.cluster.controller()
-        if any(broker.id == controller for broker in self.cluster.brokers()):
-            HANDLERS[ApiKey.FIND_COORDINATOR](node, call, request)
-        else:
-            forward(self._relay, call, request)
 
     def _init_producer_id(self, at_the_coordinator: Handler) -> Handler:
         """A producer without a transactional id has no coordinator, so every node serves it."""

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from broker.coordinator.local_shards import LocalShards
+from broker.coordinator.manager import ShardManager
 from broker.peers.shards import SinkOffsetsRequest
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
@@ -18,15 +16,11 @@ from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.participant.participant import Participant
 from txn.participant.partition import Partition
+from wire.errors import ErrorCode
 
 
 class TransactionServices:
-    """Connects the shards and the ranges that this node leads to those of all nodes.
-
-    Args:
-        shard_of: Returns the coordinator shard of a transactional id.
-        shard_leader: Returns the node that leads a shard, or None while none is known.
-    """
+    """Connects the shards and the ranges that this node leads to those of all nodes."""
 
     def __init__(
         self,
@@ -34,25 +28,20 @@ class TransactionServices:
         rpc: RpcEndpoint,
         topics: RangeTopics,
         view: RangesView,
-        shards: LocalShards,
+        shards: ShardManager,
         metadata_barrier: MetadataBarrier,
-        *,
-        shard_of: Callable[[str], int],
-        shard_leader: Callable[[int], int | None],
     ) -> None:
         self._shards = shards
-        self.shard_of = shard_of
-        self.shard_leader = shard_leader
         self.exchange = Exchange(
             scheduler,
             rpc,
             topics,
             metadata_barrier,
             range_leader=view.leader_of,
-            shard_leader=shard_leader,
+            shard_leader=view.shard_leader,
             coordinator=self._coordinator,
         )
-        self.participants = RangeParticipants(scheduler, topics, view, self.exchange, shard_of)
+        self.participants = RangeParticipants(scheduler, topics, view, self.exchange, shards.number_of)
         self.read_barrier = ReadBarrier(scheduler, self.participants, metadata_barrier)
         self.exchange.shard_participant = self._shard_participant
         rpc.serve(SinkOffsetsRequest, self._on_sink_offsets)
@@ -60,25 +49,26 @@ class TransactionServices:
         topics.on_dropped = self._on_dropped
 
     def _coordinator(self, number: int) -> Coordinator | None:
-        shard = self._shards.get(number)
-        return shard.coordinator if shard is not None else None
+        # An unused shard is created, because it must tell a participant that it does not know a transaction.
+        shard = self._shards.find(number)
+        return None if isinstance(shard, ErrorCode) else shard.coordinator
 
     def _shard_participant(self, number: int) -> Participant | None:
-        shard = self._shards.get(number)
-        return shard.participant.protocol if shard is not None else None
+        shard = self._shards.find(number)
+        return None if isinstance(shard, ErrorCode) else shard.participant.protocol
 
     def _on_sink_offsets(
         self, peer: int, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]
     ) -> None:
-        shard = self._shards.get(request.shard)
-        if shard is None:
+        shard = self._shards.find(request.shard)
+        if isinstance(shard, ErrorCode):
             respond(None)
         else:
             shard.participant.hold_for_sink(request, respond)
 
     def _on_abort_request(self, peer: int, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
-        shard = self._shards.get(request.shard)
-        if shard is None:
+        shard = self._shards.find(request.shard)
+        if isinstance(shard, ErrorCode):
             respond(None)
         else:
             shard.abort_by_administrator(request, respond)

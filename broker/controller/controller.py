@@ -1,7 +1,7 @@
 """The controller: the services that the leader of the metadata group runs for the whole cluster.
 
-It manages topics, settings and placement, and hosts the coordinator shard. Its work runs on a scheduler that ends
-with the term (`TermTasks`), and the next leader rebuilds it from the store.
+It manages topics, settings, placement and producer ids. Its work runs on a scheduler that ends with the term
+(`TermTasks`), and the next leader rebuilds it from the store.
 """
 
 from __future__ import annotations
@@ -21,7 +21,6 @@ from broker.controller.reassigner import Reassigner
 from broker.controller.shard_ranges import ShardRanges
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
-from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
@@ -65,7 +64,6 @@ class Controller:
         transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
         leaders: LeaderClient,
-        load_shard: Callable[[], CoordinatorShard],
         tiering: Tiering,
     ) -> None:
         """`topics` must contain every topic in `store`."""
@@ -86,9 +84,6 @@ class Controller:
         self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
         if record is None:
             store.apply([Put(keys.NODE, {"cluster_id": self.cluster_id})])
-        self.shard = load_shard()
-        self.taken_over_lsn = self.shard.loaded_lsn
-        """Durable before this controller serves a request."""
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self.register_nodes()
         if view.has_peers:
@@ -144,6 +139,8 @@ class Controller:
             interval_ms=settings.current.layout_check_interval_ms,
             automatic=settings.current.layout_automatic,
         )
+        self.taken_over_lsn = store.lsn
+        """Durable before this controller serves a request."""
 
     @property
     def config(self) -> BrokerConfig:

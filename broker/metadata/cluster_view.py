@@ -210,8 +210,8 @@ class ClusterView(Protocol):
         """Return the members that are unreachable from this node or are stopping."""
         ...
 
-    def coordinator(self, kind: int, key: str) -> int:
-        """Return the coordinator of a consumer group (GROUP) or transactional id (TRANSACTION), or NO_NODE."""
+    def coordinator(self, key: str) -> int:
+        """Return the coordinator of a consumer group, transactional id or sink, or NO_NODE."""
         ...
 
     def replication_factor(self, wanted: int) -> int:

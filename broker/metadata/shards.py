@@ -14,21 +14,17 @@ from typing import Final
 from broker.metadata.assignment import split_evenly
 from broker.metadata.placement import NodeView
 from broker.metadata.placement_cost import racks_of
+from wire.admin.multi_producer import coordinator_key
 
-MEMBER_SEPARATOR: Final = "#"
-"""The transactional id of a multi-producer transaction's member is its sink id, this character, and any suffix."""
-HASHED_CHARACTERS: Final = 200
 MAX_REPLICAS: Final = 3
 
 
 def shard_of(key: str, count: int) -> int:
     """Return the shard of a transactional id, sink id or consumer group id, out of `count` shards.
 
-    Only the text before the first `MEMBER_SEPARATOR` is hashed, so a sink and its members share a shard. The function
-    is part of the storage format.
+    A sink and its members share a shard; see `coordinator_key`. The function is part of the storage format.
     """
-    prefix = key[:HASHED_CHARACTERS].partition(MEMBER_SEPARATOR)[0]
-    return zlib.crc32(prefix.encode("utf-8", "surrogatepass")) % count
+    return zlib.crc32(coordinator_key(key).encode("utf-8", "surrogatepass")) % count
 
 
 def shard_replicas(nodes: int) -> int:

@@ -23,6 +23,7 @@ from broker.metadata.cluster_view import (
 )
 from broker.metadata.leaders import Leaders
 from broker.metadata.read_replica import Replica
+from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
@@ -86,8 +87,9 @@ class RangesView:
         leader = group.leader if group is not None else None
         return NO_NODE if leader is None else leader
 
-    def coordinator(self, kind: int, key: str) -> int:
-        return self.controller()
+    def coordinator(self, key: str) -> int:
+        leader = self.shard_leader(shard_of(key, self.shard_count)) if self.shard_count else None
+        return NO_NODE if leader is None else leader
 
     @property
     def shard_count(self) -> int:

@@ -1,28 +1,44 @@
-"""FindCoordinator (key 10; batched from version 4 on, KIP-699). One node coordinates all groups and transactions."""
+"""FindCoordinator (key 10; batched from version 4 on, KIP-699): names the leader of a key's coordinator shard.
+
+While none of the requested shards has a known leader, the request waits briefly and then closes the connection. It does
+not get COORDINATOR_NOT_AVAILABLE: after three of those, librdkafka 2.16 ignores its timeouts and waits until a
+connection opens or closes (rdkafka_coord.c).
+"""
 
 from __future__ import annotations
 
-from typing import Any
+from functools import partial
+from typing import Any, Final
 
 from broker.api.context import NodeContext
 from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import FindCoordinatorRequest
 
-BATCHED_VERSION = 4
+BATCHED_VERSION: Final = 4
+WAIT_MS: Final = 2_500
+"""Long enough for an election."""
+RECHECK_MS: Final = 10
 
 
-def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> None:
-    kind = getattr(request, "key_type", GROUP)
-    known = kind in (GROUP, TRANSACTION)
+@stepwise
+def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> Steps[None]:
+    keys = request.coordinator_keys if call.version >= BATCHED_VERSION else (request.key,)
+    is_known = getattr(request, "key_type", GROUP) in (GROUP, TRANSACTION)
     view = node.cluster
+    deadline_ms = node.scheduler.monotonic_ms() + WAIT_MS
+    while is_known and keys and not (yield from _any_has_leader(node, keys)):
+        if node.scheduler.monotonic_ms() > deadline_ms:
+            call.disconnect("no leader of the coordinator shard is known")
+            return
+        yield partial(node.scheduler.call_later, RECHECK_MS)
     brokers = {broker.id: broker for broker in on_listener(view.brokers(), call.caller.listener)}
 
     def find(key: str) -> dict[str, Any]:
-        if not known:
+        if not is_known:
             return _absent(ErrorCode.invalid_request, f"unknown coordinator type {request.key_type}")
-        broker = brokers.get(view.coordinator(kind, key))
+        broker = brokers.get(view.coordinator(key))
         if broker is None:
             return _absent(ErrorCode.coordinator_not_available, "no coordinator is available")
         return {
@@ -34,11 +50,18 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> No
         }
 
     if call.version >= BATCHED_VERSION:
-        call.answer(
-            coordinators=(call.build("Coordinator", key=key, **find(key)) for key in request.coordinator_keys)
-        )
+        call.answer(coordinators=(call.build("Coordinator", key=key, **find(key)) for key in keys))
     else:
         call.answer(**find(request.key))
+
+
+def _any_has_leader(node: NodeContext, keys: tuple[str, ...]) -> Steps[bool]:
+    brokers = {broker.id for broker in node.cluster.brokers()}
+    for key in keys:
+        if node.cluster.coordinator(key) in brokers:
+            return True
+        yield 5
+    return False
 
 
 def _absent(code: ErrorCode, message: str) -> dict[str, Any]:

@@ -62,3 +62,8 @@ def handle(node: CoordinatorContext, call: Call, request: JoinGroupRequest) -> N
         reply,
     )
     node.arm_group_timer()
+
+
+def refuse(call: Call, request: JoinGroupRequest, code: ErrorCode) -> None:
+    protocol_name = "" if call.version < NULLABLE_PROTOCOL_VERSION else None
+    call.answer(error_code=code, generation_id=-1, protocol_name=protocol_name, member_id=request.member_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 from uuid import UUID
@@ -138,6 +139,11 @@ def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets
             yield 5
         yield 5
     return checked
+
+
+def refuse_all(call: Call, request: OffsetCommitRequest, code: ErrorCode) -> None:
+    """Respond with `code` for every offset."""
+    _answer(call, request, defaultdict(lambda: code))
 
 
 def _fail(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:

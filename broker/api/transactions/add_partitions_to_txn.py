@@ -71,6 +71,15 @@ def handle(node: CoordinatorContext, call: Call, request: AddPartitionsToTxnRequ
     arrived()
 
 
+def transactional_id(request: AddPartitionsToTxnRequest) -> str:
+    transactions = getattr(request, "transactions", ())
+    return (
+        transactions[0].transactional_id
+        if transactions
+        else getattr(request, "v3_and_below_transactional_id", "")
+    )
+
+
 def refuse_all(call: Call, request: AddPartitionsToTxnRequest, code: ErrorCode) -> None:
     """Respond with `code` for every partition."""
 

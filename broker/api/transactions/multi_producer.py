@@ -66,6 +66,11 @@ def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> S
             _describe(node, call, request.sink)
 
 
+def refuse(call: Call, request: messages.Request, code: ErrorCode) -> None:
+    message = f"this node cannot coordinate sink {request.sink!r} at the moment"
+    _answer(call, messages.Response(error=int(code), message=message))
+
+
 def _belongs_to(sink: str, member: messages.Member) -> bool:
     """Whether the member has the sink's coordinator for any number of shards, and not just by chance."""
     return messages.coordinator_key(member.transactional_id) == messages.coordinator_key(sink)

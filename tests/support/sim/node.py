@@ -13,9 +13,11 @@ from broker.app.no_peers import NoPeers
 from broker.app.request_router import RequestRouter
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import Groups
 from broker.groups.offsets import GroupOffsets
-from broker.metadata.data_directory import METADATA_DIRECTORY, claim
+from broker.metadata.data_directory import claim
+from broker.metadata.records import directory
 from broker.net.session import Session
 from broker.replicas.topics import RangeTopics
 from broker.security.caller import Caller
@@ -168,6 +170,14 @@ def single_broker(
     return node
 
 
+def serving_shard(member: ClusterNode, scheduler: SimScheduler, key: str) -> CoordinatorShard:
+    """Return the shard of `key`, which `member` must lead, as soon as it serves."""
+    number = member.shards.number_of(key)
+    if member.shards.get(number) is None:
+        scheduler.run_until(lambda: isinstance(member.shards.find(number), CoordinatorShard), max_ms=10_000)
+    return member.shards.get(number)
+
+
 class SimNode:
     """A single broker that can be killed or lose power, and then restart from what is left on its disk.
 
@@ -240,20 +250,24 @@ class SimNode:
     @property
     def coordinator_log(self) -> str:
         """The directory of the log that holds the records of transactional ids and consumer groups."""
-        return METADATA_DIRECTORY
+        return directory(self.topics.shard_groups[0])
+
+    def shard_of(self, key: str) -> CoordinatorShard:
+        """The shard of a transactional id, sink or consumer group. Runs the event loop if it must be loaded."""
+        return serving_shard(self.member, self.scheduler, key)
 
     def store_of(self, key: str) -> MetaStore:
         """The store that has the records of this transactional id or consumer group."""
-        return self.controller.store
+        return self.shard_of(key).store
 
     def coordinator_of(self, transactional_id: str) -> Coordinator:
-        return self.controller.shard.coordinator
+        return self.shard_of(transactional_id).coordinator
 
     def groups_of(self, group_id: str) -> Groups:
-        return self.controller.shard.groups
+        return self.shard_of(group_id).groups
 
     def offsets_of(self, group_id: str) -> GroupOffsets:
-        return self.controller.shard.offsets
+        return self.shard_of(group_id).offsets
 
     def client(self) -> SimClient:
         client = SimClient(self.node, self.scheduler)

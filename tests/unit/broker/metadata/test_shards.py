@@ -50,9 +50,9 @@ def test_the_hash_is_part_of_the_format():
     assert [shards.shard_of(key, 36) for key in ("", "orders", "payments-7", "größe")] == [0, 26, 8, 5]
 
 
-@pytest.mark.parametrize("sink", ["sink", "s" * 199, "s" * 200, "s" * 300, "a#b"])
+@pytest.mark.parametrize("sink", ["sink", "s" * 300, "a#b"])
 def test_members_share_the_shard_of_their_sink(sink):
-    members = [f"{name}#{number}" for name in (sink, sink[:200]) for number in range(5)]
+    members = [f"{sink}#{number}" for number in range(5)]
     assert {shards.shard_of(one, 1024) for one in members} == {shards.shard_of(sink, 1024)}
 
 

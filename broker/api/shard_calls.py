@@ -1,0 +1,118 @@
+"""Gives requests access to the coordinator shards of this node.
+
+A request for a shard that another node leads gets NOT_COORDINATOR, as in Kafka. It is never forwarded: the client would
+stay with the wrong node, and a delayed copy of an EndTxn of transactions v1 could end the producer's next transaction.
+
+A response from a shard waits until the node has confirmed that it leads the shard (C5). A deposed shard closes the
+connections that wait for it instead of returning an error, because its records may still commit (C2).
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from broker.coordinator.manager import ShardManager
+from broker.coordinator.shard import CoordinatorShard
+from broker.net.call import Call, Steps
+from broker.net.pacing import Step
+from storage.io.clock import Scheduler
+from txn.retry import AGAIN_MS
+from wire.errors import ErrorCode
+
+PRUNE_CALLS: Final = 16
+"""A shard's answered calls are forgotten when it has this many, or twice as many as were left last time."""
+
+Refuse = Callable[[Call, Any, ErrorCode], None]
+
+
+class ShardKey(NamedTuple):
+    """How to route a request that belongs to one shard."""
+
+    of: Callable[[Any], str]
+    """Returns the request's transactional id, sink or consumer group."""
+    refuse: Refuse
+    """Answers the request with an error code."""
+
+
+def refuse_with(**fields: Any) -> Refuse:
+    """Refuse with a top-level error code and these fields."""
+    return lambda call, request, code: call.answer(error_code=code, **fields)
+
+
+class ShardCalls:
+    """The calls that use the shards of `manager`."""
+
+    def __init__(self, scheduler: Scheduler, manager: ShardManager) -> None:
+        self.manager = manager
+        self._scheduler = scheduler
+        self._calls: defaultdict[int, dict[Call, None]] = defaultdict(dict)
+        self._prune_at: defaultdict[int, int] = defaultdict(lambda: PRUNE_CALLS)
+        manager.on_ended = self._disconnect
+
+    def route(
+        self, handler: Callable[[CoordinatorShard, Call, Any], None], key: ShardKey
+    ) -> Callable[[Any, Call, Any], None]:
+        """Return a handler that calls `handler` with the request's shard."""
+        manager = self.manager
+
+        def handle(node: Any, call: Call, request: Any) -> None:
+            number = manager.number_of(key.of(request))
+            shard = manager.get(number)
+            if shard is None or not shard.is_active_leader:
+                call.run(handle_later(call, request, number))
+                return
+            call.confirm_before_answer(manager.begin_confirmation(number))
+            handler(shard, call, request)
+            if not call.answered:
+                self._remember(call, number)
+
+        def handle_later(call: Call, request: Any, number: int) -> Steps[None]:
+            found = yield from self.enter(call, number)
+            if isinstance(found, ErrorCode):
+                key.refuse(call, request, found)
+            else:
+                handler(found, call, request)
+
+        return handle
+
+    def enter(self, call: Call, number: int) -> Steps[CoordinatorShard | ErrorCode]:
+        """Return a shard for the use of `call`, or NOT_COORDINATOR or COORDINATOR_LOAD_IN_PROGRESS.
+
+        Waits briefly for a load, and for as long as the shard takes no writes. One call may enter many shards.
+        """
+        while True:
+            found = self.manager.find(number)
+            if found is ErrorCode.coordinator_load_in_progress:
+                yield partial(self._await_load, number)
+                found = self.manager.find(number)
+            if isinstance(found, ErrorCode):
+                return found
+            if found.is_active_leader:
+                break
+            yield self._pause
+        if call not in self._calls[number]:
+            call.confirm_before_answer(self.manager.begin_confirmation(number))
+            self._remember(call, number)
+        return found
+
+    def _await_load(self, number: int, resume: Step) -> None:
+        self.manager.when_found(number, lambda _: resume())
+
+    def _pause(self, resume: Step) -> None:
+        self._scheduler.call_later(AGAIN_MS, resume)
+
+    def _remember(self, call: Call, number: int) -> None:
+        calls = self._calls[number]
+        if len(calls) >= self._prune_at[number]:
+            calls = self._calls[number] = {one: None for one in calls if not (one.answered or one.abandoned)}
+            self._prune_at[number] = max(PRUNE_CALLS, 2 * len(calls))
+        calls[call] = None
+
+    def _disconnect(self, numbers: range) -> None:
+        for number in numbers:
+            for call in self._calls.pop(number, ()):
+                if not call.answered and not call.abandoned:
+                    call.disconnect(f"this node no longer leads coordinator shard {number}")

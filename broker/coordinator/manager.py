@@ -1,0 +1,194 @@
+"""Starts the coordinator shards of the ranges that this node leads, and ends them when it is deposed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Final
+
+from broker.coordinator.journal import Confirmation
+from broker.coordinator.range_term import RangeTerm, ShardHost
+from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.trimming import drop_old_segments
+from broker.metadata.shards import shard_of
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.view import RangesView
+from storage.io.clock import Scheduler, Timer
+from txn.participant.partition import Partition
+from wire.errors import ErrorCode
+
+LOAD_WAIT_MS: Final = 2_000
+"""How long a request waits for its shard to be loaded."""
+
+Found = Callable[[CoordinatorShard | ErrorCode], None]
+
+
+class ShardManager:
+    """The coordinator shards of one node. Iterating yields those that serve.
+
+    Attributes:
+        on_ended: Called with the numbers of the shards that stop serving, before their stores report any error.
+    """
+
+    def __init__(
+        self, scheduler: Scheduler, replica_manager: ReplicaManager, view: RangesView, host: ShardHost
+    ) -> None:
+        self.on_ended: Callable[[range], None] = lambda _: None
+        self._scheduler = scheduler
+        self._replica_manager = replica_manager
+        self._view = view
+        self._host = host
+        self._shards: dict[int, CoordinatorShard] = {}
+        self._terms: dict[int, RangeTerm] = {}
+        """By Raft group."""
+        self._term_of: dict[int, RangeTerm] = {}
+        """By shard."""
+        self._waiting: dict[int, dict[Timer, Found]] = {}
+        self._is_closed = False
+
+    # Finding shards.
+
+    def __iter__(self) -> Iterator[CoordinatorShard]:
+        return iter(list(self._shards.values()))
+
+    def get(self, number: int) -> CoordinatorShard | None:
+        """Return a shard that serves here."""
+        return self._shards.get(number)
+
+    def number_of(self, key: str) -> int:
+        """Return the shard of a transactional id, sink or consumer group, or -1 until this node knows the shards."""
+        count = self._view.shard_count
+        return shard_of(key, count) if count else -1
+
+    def find(self, number: int) -> CoordinatorShard | ErrorCode:
+        """Return a shard that serves here, NOT_COORDINATOR, or COORDINATOR_LOAD_IN_PROGRESS.
+
+        A shard that this node leads and nobody has used yet is created.
+        """
+        shard = self._shards.get(number)
+        if shard is not None:
+            return shard
+        term = self._term_of.get(number)
+        if term is None:
+            return ErrorCode.not_coordinator
+        term.want(number)
+        return ErrorCode.coordinator_load_in_progress
+
+    def when_found(self, number: int, done: Found) -> None:
+        """Call `done` with the result of `find`: at once, or after waiting up to `LOAD_WAIT_MS` for the load."""
+        found = self.find(number)
+        if found is not ErrorCode.coordinator_load_in_progress:
+            done(found)
+            return
+        waiting = self._waiting.setdefault(number, {})
+        timer: Timer = self._scheduler.call_later(LOAD_WAIT_MS, lambda: waiting.pop(timer)(found))
+        waiting[timer] = done
+
+    def _notify(self, number: int) -> None:
+        for timer, done in self._waiting.pop(number, {}).items():
+            timer.cancel()
+            self._scheduler.call_soon(self.when_found, number, done)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether this node leads a shard that does not serve yet although it has records or was asked for."""
+        return any(term.loading for term in self._terms.values())
+
+    @property
+    def has_loaded_readable(self) -> bool:
+        """Like `not is_loading`, but without the shards whose logs cannot be read."""
+        return all(term.loading == term.unreadable for term in self._terms.values())
+
+    def leads(self, number: int) -> bool:
+        """Whether this node believes that it leads the shard, which may be unused or still loading."""
+        return number in self._term_of
+
+    def begin_confirmation(self, number: int) -> Confirmation:
+        """`ShardJournal.begin_confirmation` of a shard that serves here."""
+        return self._term_of[number].stores[number].journal.begin_confirmation()
+
+    # Events from the node.
+
+    def reconfigure(self) -> None:
+        """Apply this node's changed settings."""
+        for shard in self:
+            shard.reconfigure()
+
+    def forget_partition(self, partition: Partition) -> None:
+        """Remove a partition of a deleted topic from all transactions."""
+        for shard in self:
+            shard.forget_partition(partition)
+
+    # Events from the replicas. They ignore ranges that hold no shards.
+
+    def leader_changed(self, group: int) -> None:
+        """The range's leader or term has changed, or a split has ended its log."""
+        hosted = self._replica_manager.hosted.get(group)
+        if hosted is None or not hosted.record.holds_shards:
+            return
+        range_ = hosted.range if self._replica_manager.leads(hosted) else None
+        leads = range_ is not None and not range_.replica.is_retired and not self._is_closed
+        term = self._terms.get(group)
+        if term is not None and leads and term.is_current:
+            return
+        self._end(group)
+        if range_ is None or not leads:
+            return
+        record = hosted.record
+        for other, before in list(self._terms.items()):
+            if before.numbers[0] <= record.last and record.first <= before.numbers[-1]:
+                self._end(other)
+        term = self._terms[group] = RangeTerm(
+            self._scheduler, group, range_, self._host, self._on_serving, partial(self._step_down, group)
+        )
+        self._term_of |= dict.fromkeys(term.numbers, term)
+
+    def opened(self, group: int) -> None:
+        hosted = self._replica_manager.hosted.get(group)
+        if hosted is not None and hosted.record.holds_shards:
+            drop_old_segments(hosted)
+
+    def sealed(self, group: int) -> None:
+        self._scheduler.call_soon(self._trim, group)
+
+    def _trim(self, group: int) -> None:
+        if not self._is_closed:
+            self.opened(group)
+        if group in self._terms:
+            self._terms[group].trimmer.sealed()
+
+    def _on_serving(self, shard: CoordinatorShard) -> None:
+        self._shards[shard.number] = shard
+        shard.reconfigure()  # the settings may have changed during the load
+        self._notify(shard.number)
+
+    def _step_down(self, group: int, term: RangeTerm) -> None:
+        """Give up a range that has lost a record. Its shards can be loaded again only in a later term."""
+        if self._terms.get(group) is term:
+            self._end(group)
+            if term.range.group is not None:
+                term.range.group.step_down(term.term)
+
+    def _end(self, group: int) -> None:
+        term = self._terms.pop(group, None)
+        if term is None:
+            return
+        for number in term.numbers:
+            del self._term_of[number]
+            self._shards.pop(number, None)
+            self._notify(number)
+        self.on_ended(term.numbers)
+        term.end()
+
+    # Stopping.
+
+    def flush(self) -> None:
+        """Commit the batches that nobody waits for, so that the next leader need not redo their work."""
+        for term in self._terms.values():
+            for store in term.stores.values():
+                store.journal.flush_now()
+
+    def close(self) -> None:
+        self._is_closed = True
+        for group in list(self._terms):
+            self._end(group)

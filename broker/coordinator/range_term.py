@@ -1,0 +1,202 @@
+"""The coordinator shards of one range, during one term of this node as the range's leader.
+
+Shards that have records are loaded as soon as the leader has committed in its term, because their transactions may time
+out. The others are created on first use. A shard is loaded at most once per term, since its transaction ids contain the
+term. See docs/design.md, "Coordinator shards".
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, TypeVar
+
+from broker.coordinator import shard_log
+from broker.coordinator.journal import LOADED_LSN, ShardJournal
+from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.trimming import LoadedStore, Trimmer
+from broker.replicas.raft.range_group import RangeGroup
+from broker.replicas.raft.term_tasks import TermTasks
+from raftish.tasks import Signal, completion, next_iteration, sleep
+from storage.io.clock import Scheduler
+from storage.io.disk import MAX_LOADS, ColdRead
+from txn import keys
+from txn.store import MetaStore, Options, Record
+from txn.store.core.state import State
+from txn.store.core.watches import Watches
+from wire.errors import KafkaError
+
+log = logging.getLogger("sealog")
+
+POLL_MS: Final = 1
+RELOAD_MS: Final = 5_000
+"""When a shard whose log could not be read is tried again."""
+
+_OPTIONS: Final = Options()
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ShardHost:
+    """What loading a shard needs from its node."""
+
+    make_shard: Callable[[MetaStore, int, int, int, TermTasks], CoordinatorShard]
+    """Takes the store, the shard's number, the term, the loss term and the term's scheduler."""
+    loss_term: Callable[[int, int], int]
+    """Takes a Raft group that this node leads, and a shard."""
+    metadata_index: Callable[[], int]
+    """Returns how far this node has applied the cluster metadata."""
+    await_metadata: Callable[[int], Awaitable[None]]
+    """Returns when this node knows all that a node knew at the given metadata index."""
+
+
+class RangeTerm:
+    """Loads and owns the shards of Raft group `group`, until `end`.
+
+    Args:
+        on_serving: Called with each shard when its load is committed.
+        on_broken: See `ShardJournal`.
+
+    Attributes:
+        stores: The loaded shards by number, including those that do not serve yet.
+        loading: The shards that have records or were asked for, and do not serve yet.
+        unreadable: Those of `loading` whose log could not be read.
+    """
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        group: int,
+        range_: RangeGroup,
+        host: ShardHost,
+        on_serving: Callable[[CoordinatorShard], None],
+        on_broken: Callable[[RangeTerm], None],
+    ) -> None:
+        assert range_.group is not None
+        assert range_.group.raft.leadership is not None
+        self._raft = range_.group.raft
+        self._leadership = range_.group.raft.leadership
+        self.range = range_
+        self.replica = replica = range_.replica
+        self.term = replica.term
+        self.numbers = range(replica.first, replica.last + 1)
+        self.stores: dict[int, LoadedStore] = {}
+        self.loading = {number for number in self.numbers if replica.partition(number).end_offset}
+        self.unreadable: set[int] = set()
+        self._scheduler = scheduler
+        self._group = group
+        self._host = host
+        self._on_serving = on_serving
+        self._on_broken = partial(on_broken, self)
+        self._shards: list[CoordinatorShard] = []
+        self._queue = sorted(self.loading)
+        self._queued = Signal()
+        self._tasks = TermTasks(scheduler)
+        self._tasks.release()
+        self.trimmer = Trimmer(self._tasks, replica, self.stores.values)
+        self._tasks.call_soon(lambda: self._tasks.spawn(self._run()))
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this node still leads the range in this term."""
+        return self._raft.leadership is self._leadership
+
+    def want(self, number: int) -> None:
+        """Load or create a shard that does not serve yet, before the others."""
+        if number in self._queue:
+            self._queue.remove(number)
+        elif number in self.loading:
+            return
+        self.loading.add(number)
+        self._enqueue(number)
+
+    def _enqueue(self, number: int) -> None:
+        self._queue.insert(0, number)
+        self._tasks.call_soon(self._queued.notify)
+
+    # fault point: shard.await-own-commit
+    async def _await_own_commit(self) -> None:
+        """Only then does the committed log have everything that earlier leaders have acknowledged."""
+        while not self.range.has_committed_in_term:
+            await sleep(self._tasks, POLL_MS)
+
+    async def _run(self) -> None:
+        await self._await_own_commit()
+        while not self.replica.is_retired:
+            if not self._queue:
+                await self._queued.wait()
+                continue
+            number = self._queue.pop(0)
+            try:
+                store = await self._load(number)
+            except KafkaError as error:
+                log.error("cannot load coordinator shard %d: %s", number, error)
+                self.unreadable.add(number)
+                self._tasks.call_later(RELOAD_MS, self._enqueue, number)
+                continue
+            self.unreadable.discard(number)
+            while not (store.takes() and self.is_current):
+                await sleep(self._tasks, POLL_MS)
+            self._start(number, store)
+
+    async def _load(self, number: int) -> MetaStore:
+        """Replay a shard's log. Raises KafkaError if it cannot be read."""
+        marks = await self._read(partial(shard_log.last_marks, self.replica, number))
+        replay = shard_log.ShardReplay(self.replica, number, marks.log_start)
+        while not replay.is_done:
+            await self._read(replay.step)
+        # A coordinator takes a topic that it does not know for deleted.
+        await self._host.await_metadata(marks.metadata_index)
+        state = State(
+            keys.SCHEMA,
+            max_key_bytes=_OPTIONS.max_key_bytes,
+            records={key: Record(value, LOADED_LSN) for key, value in replay.values.items()},
+            lsn=LOADED_LSN,
+            next_sequence=replay.next_sequence,
+        )
+        journal = ShardJournal(
+            self._scheduler,
+            self._raft,
+            self._leadership,
+            self.replica,
+            number,
+            marks.log_start,
+            self._host.metadata_index,
+            self._on_broken,
+        )
+        self.stores[number] = LoadedStore(state, journal)
+        return MetaStore(
+            keys.SCHEMA, _OPTIONS, state, journal, Watches(self._tasks), None, publish_on_apply=False
+        )
+
+    async def _read(self, read: Callable[..., T]) -> T:
+        """Call `read` in an event-loop iteration of its own, after a thread has loaded what is not in the cache."""
+        await next_iteration(self._tasks)
+        for _ in range(MAX_LOADS):
+            try:
+                return read(cached_only=True)
+            except ColdRead as cold:
+                await completion(cold.load)
+        return read()
+
+    def _start(self, number: int, store: MetaStore) -> None:
+        loss_term = self._host.loss_term(self._group, number)
+        shard = self._host.make_shard(store, number, self.term, loss_term, self._tasks)
+        self._shards.append(shard)
+
+        def committed(error: Exception | None) -> None:
+            if error is None and not self._tasks.is_over:
+                self.loading.discard(number)
+                self._on_serving(shard)
+
+        store.when_durable(shard.loaded_lsn, committed)
+
+    def end(self) -> None:
+        """Throw the shards away. Callers that wait for their stores get errors in a later event-loop iteration."""
+        for shard in self._shards:
+            shard.close()
+        self._tasks.end()
+        for store in self.stores.values():
+            store.journal.end()

@@ -1,0 +1,115 @@
+"""The format of a coordinator shard's log, which is one partition of a range, and how to read it.
+
+Each record batch has one record. Its value is a sequence of store batches as `MetaStore` encodes them. Its key is a
+`ShardMarks`. Replaying the values from the last record's `log_start` gives the shard's store.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
+
+import msgpack
+from typing_extensions import Buffer
+
+from storage.log.range_reader import RangeReader
+from txn.store import Value
+from wire.records.batch import BATCH_HEADER_SIZE, pack_batch
+from wire.records.encoding import write_varint
+
+READ_BYTES: Final = 64 << 10
+"""One step of a load replays about this much."""
+
+_KEY: Final = struct.Struct(">4sqq")
+_BEFORE_KEY: Final = bytes([0, 0, 0, 32])
+"""Attributes, timestamp delta, offset delta and key length."""
+_NO_HEADERS: Final = b"\0"
+
+
+class ShardMarks(NamedTuple):
+    """What the writer of a record knew."""
+
+    log_start: int
+    """The records from this offset up to this one are enough to rebuild the store."""
+    metadata_index: int
+    """How far the writer had applied the cluster metadata."""
+
+
+def encode(log_start: int, metadata_index: int, payloads: Sequence[bytes], now_ms: int) -> bytes:
+    """Return the record batch for these store batches. `build_batch` gives the same bytes at three times the cost."""
+    value = b"".join(payloads)
+    head = bytearray(_KEY.pack(_BEFORE_KEY, log_start, metadata_index))
+    write_varint(head, len(value))
+    record = bytearray()
+    write_varint(record, len(head) + len(value) + 1)
+    return pack_batch(
+        b"".join((record, head, value, _NO_HEADERS)),
+        record_count=1,
+        last_offset_delta=0,
+        base_timestamp=now_ms,
+        max_timestamp=now_ms,
+    )
+
+
+def decode(batch: Buffer) -> tuple[ShardMarks, memoryview]:
+    """Return the marks and the encoded store batches of a record batch that `encode` has built."""
+    data = memoryview(batch)
+    position = _after_varint(data, BATCH_HEADER_SIZE)
+    _, log_start, metadata_index = _KEY.unpack_from(data, position)
+    return ShardMarks(log_start, metadata_index), data[_after_varint(data, position + _KEY.size) : -1]
+
+
+def _after_varint(data: memoryview, position: int) -> int:
+    while data[position] & 0x80:
+        position += 1
+    return position + 1
+
+
+def store_batches(encoded: Buffer) -> Iterator[Any]:
+    """Yield [next sequence number, keys and values in turn, deleted keys] for each store batch."""
+    unpacker = msgpack.Unpacker(strict_map_key=False)
+    unpacker.feed(encoded)
+    return iter(unpacker)
+
+
+def last_marks(log: RangeReader, shard: int, *, cached_only: bool = False) -> ShardMarks:
+    """Return the marks of the shard's last committed record. Raises like `RangeReader.read`."""
+    end = log.partition(shard).high_watermark
+    if not end:
+        return ShardMarks(0, 0)
+    (batch,) = log.read(shard, end - 1, limit_offset=end, max_bytes=1, cached_only=cached_only).batches
+    return decode(batch.data)[0]
+
+
+class ShardReplay:
+    """Rebuilds the content of a shard's store from its committed records, in steps.
+
+    Attributes:
+        values: The value of each key. It is complete only when `is_done`.
+    """
+
+    def __init__(self, log: RangeReader, shard: int, log_start: int) -> None:
+        self.values: dict[str, Value] = {}
+        self.next_sequence = 1
+        self._log = log
+        self._shard = shard
+        self._offset = log_start
+        self._end = log.partition(shard).high_watermark
+
+    @property
+    def is_done(self) -> bool:
+        return self._offset >= self._end
+
+    def step(self, *, cached_only: bool = False) -> None:
+        """Replay the next `READ_BYTES`. Raises like `RangeReader.read`, and can then be repeated."""
+        batches = self._log.read(
+            self._shard, self._offset, limit_offset=self._end, max_bytes=READ_BYTES, cached_only=cached_only
+        ).batches
+        values = self.values
+        for next_sequence, puts, deletes in store_batches(b"".join(decode(one.data)[1] for one in batches)):
+            self.next_sequence = next_sequence
+            values.update(zip(puts[::2], puts[1::2], strict=True))
+            for key in deletes:
+                values.pop(key, None)  # the key may have been written before the log start
+        self._offset = batches[-1].last_offset + 1

@@ -1,0 +1,111 @@
+"""Keeps the log of a shard range short, so that disk use and load time follow the live state and not its history.
+
+The leader copies each shard's live records to the end of its log, in paced steps between the shard's other writes. The
+last step moves the shard's log start, which every later record repeats. Each replica reads the log starts from its own
+committed log and drops the segments below them. No step needs the controller, and a crash at any step loses nothing.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+import msgpack
+
+from broker.coordinator import shard_log
+from broker.coordinator.journal import ShardJournal
+from broker.replicas.hosted import HostedReplica
+from broker.replicas.raft.term_tasks import TermTasks
+from raftish.tasks import sleep
+from storage.log.replicated.replica import RangeReplica
+from txn.store import StoreFailed
+from txn.store.core.state import State
+from wire.errors import KafkaError
+
+log = logging.getLogger("sealog")
+
+STEP_RECORDS: Final = 100
+STEP_BYTES: Final = 64 << 10
+PAUSE_MS: Final = 2
+RECORD_OVERHEAD_BYTES: Final = 200
+"""More than the headers of a record take. Otherwise a copy of many small shards would make the next one due."""
+GROWTH: Final = 2
+"""The records are copied again when the log has grown to this many times the size of the last copy."""
+
+
+class LoadedStore(NamedTuple):
+    state: State
+    journal: ShardJournal
+
+
+class Trimmer:
+    """Trims one range during one term of its leader.
+
+    Args:
+        stores: Returns the loaded shards. Idle ones are copied too, because any record keeps its whole segment.
+    """
+
+    def __init__(
+        self, tasks: TermTasks, replica: RangeReplica, stores: Callable[[], Iterable[LoadedStore]]
+    ) -> None:
+        self._tasks = tasks
+        self._replica = replica
+        self._stores = stores
+        self._is_running = False
+        self._due_at = 0
+        """The range's `appended_lsn` from which a copy pays."""
+
+    def sealed(self) -> None:
+        """Start a copy if it pays, now that a segment has been sealed."""
+        if not self._is_running and self._replica.appended_lsn >= self._due_at:
+            self._is_running = True
+            self._tasks.spawn(self._copy_all())
+
+    async def _copy_all(self) -> None:
+        began_at, copied_bytes = self._replica.appended_lsn, 0
+        for store in list(self._stores()):
+            copied_bytes += await self._copy(store)
+        self._due_at = began_at + GROWTH * copied_bytes
+        self._is_running = False
+
+    # fault point: shard.copy-live-records
+    async def _copy(self, store: LoadedStore) -> int:
+        """Append all of a shard's records, and return their size in bytes."""
+        log_start, copied_bytes = store.journal.end_offset, 0
+        after: str | None = None
+        while True:
+            await sleep(self._tasks, PAUSE_MS)
+            try:
+                store.journal.begin()
+            except StoreFailed:
+                continue  # until the range takes writes again, or the term ends
+            payload, after = next_step(store.state, after)
+            copied_bytes += len(payload) + RECORD_OVERHEAD_BYTES
+            store.journal.rewrite(payload, log_start=log_start if after is None else None)
+            if after is None:
+                return copied_bytes
+
+
+def next_step(state: State, after: str | None) -> tuple[bytes, str | None]:
+    """Encode the records that follow the key `after`. Returns them and their last key, or None if none are left."""
+    encoded = bytearray(msgpack.packb([state.next_sequence, [], []]))
+    for count, (key, record) in enumerate(state.scan("", after, None), 1):
+        encoded += msgpack.packb([state.next_sequence, [key, record.value], []])
+        if count == STEP_RECORDS or len(encoded) >= STEP_BYTES:
+            return bytes(encoded), key
+    return bytes(encoded), None
+
+
+def drop_old_segments(hosted: HostedReplica) -> None:
+    """Apply the committed log starts to a replica of a shard range. Reads one record of each shard."""
+    replica = hosted.replica
+    if replica is None or hosted.deleter is None or replica.is_retiring:
+        return
+    try:
+        for shard in range(replica.first, replica.last + 1):
+            replica.partition(shard).advance_log_start(shard_log.last_marks(replica, shard).log_start)
+    except KafkaError as error:
+        log.warning("cannot read the log starts of range %s: %s", hosted.name, error)
+    else:
+        hosted.deleter.drop()
