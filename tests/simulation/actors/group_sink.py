@@ -125,6 +125,12 @@ class GroupSink(Actor):
 
     @staticmethod
     async def _ask(link: Link, request: messages.Request) -> messages.Response:
-        connection = await link.connection()
-        answer: messages.Response = await connection.ask_group(request)
+        connection = await link.to_coordinator(request.sink)
+        try:
+            answer: messages.Response = await connection.ask_group(request)
+            if answer.error in (ErrorCode.not_coordinator, ErrorCode.coordinator_load_in_progress):
+                raise Gone("sent elsewhere")
+        except Gone:
+            link.forget_leaders()
+            raise
         return answer

@@ -104,7 +104,8 @@ class GroupMember(ExactlyOnce):
 
     async def _join(self, instance: Instance) -> None:
         """Join and sync the group. Raises Failed if the caller should retry, or Gone."""
-        connection = await instance.link.connection()
+        instance.link.forget_leaders()  # the last attempt may have failed because the coordinator has moved
+        connection = await instance.link.to_coordinator(self.options["group"])
         fields = {
             "group_id": self.options["group"],
             "session_timeout": 1_000,

@@ -6,6 +6,7 @@ from dataclasses import is_dataclass, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.simulation.engine.network import Connection, Gone
+from tests.support.sim.routing import coordinator_key
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -52,6 +53,10 @@ class Link:
         """Return a connection to the partition's leader. Raises Gone."""
         return await self._to(0)
 
+    async def to_coordinator(self, key: str) -> Connection:
+        """Return a connection to the coordinator of a transactional id, sink or consumer group. Raises Gone."""
+        return await self._to(0)
+
     def forget_leaders(self) -> None:
         """Drop the cached leaders after a failure."""
 
@@ -86,7 +91,7 @@ _OF_LEADERS: dict[int, _Names] = {
 
 
 class ClusterLink(Link):
-    """Caches the leaders from Metadata responses until a request fails.
+    """Caches the partition leaders and the coordinators until a request fails.
 
     An error in `ELSEWHERE` raises `Gone`, because a request to several leaders may have partly succeeded.
     """
@@ -96,6 +101,7 @@ class ClusterLink(Link):
         self._home: Connection | None = None
         self._leaders: dict[tuple[str, int], tuple[int, int]] = {}
         """(node, leader epoch)"""
+        self._coordinators: dict[str, int] = {}
 
     async def connection(self) -> Connection:
         """Return a connection to any node. Nodes forward requests to the controller."""
@@ -114,6 +120,18 @@ class ClusterLink(Link):
             self.forget_leaders()
             raise
 
+    async def to_coordinator(self, key: str) -> Connection:
+        try:
+            if key not in self._coordinators:
+                answer = await self.ask(ApiKey.FIND_COORDINATOR, 3, key=key, key_type=0)
+                if answer.error_code is not ErrorCode.none:
+                    raise Gone("no coordinator")
+                self._coordinators[key] = answer.node_id
+            return await self._to(self._coordinators[key])
+        except Gone:
+            self.forget_leaders()
+            raise
+
     async def _look_up(self, topic: str) -> None:
         answer = await self.ask(
             ApiKey.METADATA, 9, topics=({"name": topic},), allow_auto_topic_creation=False
@@ -124,6 +142,7 @@ class ClusterLink(Link):
 
     def forget_leaders(self) -> None:
         self._leaders.clear()
+        self._coordinators.clear()
         self._home = None
 
     def is_superseded(self, topic: str, partition: int) -> bool:
@@ -139,6 +158,9 @@ class ClusterLink(Link):
         try:
             if key in _OF_LEADERS:
                 answer = await self._ask_leaders(key, version, fields)
+            elif (name := coordinator_key(key, fields)) is not None:
+                connection = await self.to_coordinator(name)
+                answer = await connection.ask(key, version, timeout_ms=TIMEOUT_MS, **fields)
             else:
                 answer = await super().ask(key, version, timeout_ms=TIMEOUT_MS, **fields)
             if key != ApiKey.METADATA and _sends_elsewhere(answer):

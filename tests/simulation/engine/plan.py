@@ -7,6 +7,8 @@ import random
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from tests.support.sim.routing import shard_settings
+
 ENDLESS_TIMEOUT_MS = 2_000_000_000
 """A transaction timeout that no run reaches, whatever its clocks do."""
 TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sink")
@@ -77,7 +79,7 @@ def draw_plan(seed: int) -> Plan:
     plan = Plan(
         seed=seed,
         duration_ms=duration_ms,
-        settings=draw_settings(rng),
+        settings=draw_settings(rng) | shard_settings(seed),
         knobs=draw_knobs(rng),
         flush_ms=rng.choice((0.5, 2.0, 2.0, 10.0)),
         latency_ms=rng.choice((0.2, 1.0, 5.0)),

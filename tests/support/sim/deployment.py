@@ -30,11 +30,17 @@ class SimDeployment:
             return
         configs = [{"name": key.replace("_", "."), "value": str(value)} for key, value in settings.items()]
         topic = {"name": name, "num_partitions": partitions, "replication_factor": 1, "configs": configs}
-        response = self.coordinator().ask(ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=30_000)
+        response = self.controller().ask(ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=30_000)
         assert response.topics[0].error_code is ErrorCode.none
 
-    def coordinator(self) -> SimClient:
-        """A new connection to the node that coordinates groups and transactions."""
+    def coordinator(self, key: str) -> SimClient:
+        """A new connection to the coordinator of a transactional id, sink or consumer group."""
+        if isinstance(self.world, SimRanges):
+            return self.world.client(self.world.coordinator_of(key).node_id)
+        return self.world.client()
+
+    def controller(self) -> SimClient:
+        """A new connection to the controller."""
         if isinstance(self.world, SimRanges):
             return self.world.client(self.world.controller().node_id)
         return self.world.client()

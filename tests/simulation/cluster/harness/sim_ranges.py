@@ -203,13 +203,50 @@ class SimRanges:
         self.run_until(lambda: sum(one.node.controller is not None for one in self.members.values()) == 1)
         return next(one for one in self.members.values() if one.node.controller is not None)
 
-    def coordinator(self):
-        """Return the controller's id according to a random node, or that node's id if the controller is down or
-        unknown.
-        """
+    def coordinator(self, key):
+        """Return the coordinator of `key` according to a random node, or that node if it names none that is up."""
         node = self.rng.choice(list(self.members))
-        named = self.members[node].view.controller()
+        named = self.members[node].view.coordinator(key)
         return named if named in self.members else node
+
+    def coordinator_of(self, key):
+        """Wait until exactly one node leads the shard of a transactional id, sink or group and serves it. Return it."""
+
+        def leaders():
+            return [one for one in self.members.values() if one.shards.leads(one.shards.number_of(key))]
+
+        def serves():
+            found = [one.shards.find(one.shards.number_of(key)) for one in leaders()]
+            return len(found) == 1 and not isinstance(found[0], ErrorCode)
+
+        self.run_until(serves)
+        return leaders()[0]
+
+    def shard_of(self, key):
+        """Return the `CoordinatorShard` of `key` on `coordinator_of(key)`."""
+        shards = self.coordinator_of(key).shards
+        return shards.get(shards.number_of(key))
+
+    def shard_group(self, key):
+        """Return the Raft group that holds the shard of `key`."""
+        member = self.coordinator_of(key)
+        return member.topics.shard_groups[member.shards.number_of(key)]
+
+    def move_coordinator(self, key, node):
+        """Make `node`, which must have a replica of it, the leader of the shard of `key`."""
+        while (member := self.coordinator_of(key)).node_id != node:
+            member.leaderships.transfer_leadership(self.shard_group(key), node)
+            self.advance(20)
+
+    def serving_shards(self):
+        """Return the shards of all nodes, or None while a shard has no leader, or has two, or is loading."""
+        members = self.members.values()
+        count = max(one.view.shard_count for one in members)
+        if not count or any(one.shards.is_loading for one in members):
+            return None
+        if any(sum(one.shards.leads(number) for one in members) != 1 for number in range(count)):
+            return None
+        return [shard for one in members for shard in one.shards]
 
     def client(self, node):
         return SimClient(self.members[node].node, self.scheduler)

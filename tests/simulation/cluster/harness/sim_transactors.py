@@ -8,6 +8,7 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import AbsentRange
 from tests.simulation.cluster.harness.sim_ranges import WAIT_MS, SimRanges, headers_and_values
 from tests.support.sim.node import batch
+from tests.support.sim.routing import coordinator_key, shard_settings
 from txn import keys
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
@@ -27,6 +28,7 @@ GO_ON = (
 """Errors after which a client aborts or calls InitProducerId again."""
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """Produce versions without the first error code return the second instead (`broker.api.data.produce`)."""
+ELSEWHERE = (ErrorCode.not_coordinator, ErrorCode.coordinator_load_in_progress)
 STALL_MS = 1200
 SPARE_SEEDS = range(10_000, 10_006)
 AGAIN = (
@@ -78,7 +80,10 @@ class Transactor:
         return self.cluster.rng.choice(list(self.cluster.members))
 
     def ask(self, key, version, /, node=None, **fields):
-        return self.cluster.ask(self.any_node() if node is None else node, key, version, **fields)
+        """Send a request to `node`, or else to the coordinator that some node names for it."""
+        if node is None:
+            node = self.cluster.coordinator(coordinator_key(key, fields) or self.name)
+        return self.cluster.ask(node, key, version, **fields)
 
     def _until(self, attempt, tries=600):
         """Retry `attempt` until it succeeds. It returns an error code, or None if no response arrived."""
@@ -171,7 +176,7 @@ class Transactor:
         """Send a multi-producer transaction request, retrying until a response arrives, and return the response."""
         cluster = self.cluster
         for _ in range(400):
-            client = cluster.client(self.any_node())
+            client = cluster.client(cluster.coordinator(request.sink))
             client._asked.append((ApiKey.SEALOG_MULTI_PRODUCER, 0, 1))
             client.session.received(
                 private_api.encode_request(ApiKey.SEALOG_MULTI_PRODUCER, 1, "sim", request)
@@ -179,7 +184,7 @@ class Transactor:
             ended = []
             cluster.scheduler.call_later(WAIT_MS, ended.append, None)
             cluster.run_until(lambda client=client, ended=ended: client.answers or client.closed or ended)
-            if client.answers:
+            if client.answers and client.answers[1].error not in ELSEWHERE:
                 return client.answers[1]
             client.session.lost()
             # Back off, or connections that close at once would use up all retries in the same instant.
@@ -210,7 +215,6 @@ class Transactor:
             answer = self.ask(
                 ApiKey.END_TXN,
                 5 if self.protocol == 2 else 3,
-                node=self.any_node() if self.protocol == 2 else self.cluster.coordinator(),
                 transactional_id=self.name,
                 producer_id=self.producer_id,
                 producer_epoch=self.epoch,
@@ -395,8 +399,11 @@ def check_where_it_is(cluster, member, topic, partition, shown, values):
 
 
 def headers(cluster):
-    view = cluster.controller().metadata.view
-    return [key for key, _ in view.scan(keys.TXNS)]
+    """Return the keys of all transaction records. While a shard does not serve, the list is not empty either."""
+    shards = cluster.serving_shards()
+    if shards is None:
+        return ["(a shard does not serve)"]
+    return [key for shard in shards for key, _ in shard.store.scan(keys.TXNS)]
 
 
 def take_turns(rng, transactors, transactions):
@@ -462,7 +469,7 @@ def live_through_faults(
     `beside(cluster)` starts extra activity and returns its stop function. `world` is passed to `SimRanges`.
     Returns the number of transactions by outcome.
     """
-    cluster = SimRanges(seed, transaction_two_phase_commit=True, **world)
+    cluster = SimRanges(seed, transaction_two_phase_commit=True, **shard_settings(seed) | world)
     rng = cluster.rng
     cluster.create_topic("t", 6)
     end_beside = beside(cluster)
@@ -556,7 +563,7 @@ def live_through_single_failures(seed, transactions=40):
 
     Returns the counts of outcomes, leaderships and power cuts.
     """
-    cluster = SimRanges(seed)
+    cluster = SimRanges(seed, **shard_settings(seed))
     rng = cluster.rng
     cluster.create_topic("t", 6)
     transactors = [Transactor(cluster, f"x{n}", "t", PARTITIONS, 1 + n % 2) for n in range(4)]
