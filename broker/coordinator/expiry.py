@@ -64,7 +64,6 @@ class Expiry:
             for shard in shards:
                 await self._sweep(shard, shard.offset_expiry.part, config.offsets_retention_minutes * 60_000)
 
-    # fault point: expiry.catch-up
     def _catch_up(self) -> Future[bool]:
         has_caught_up: Future[bool] = Future()
         self._metadata_barrier.wait(has_caught_up.set_result)

@@ -118,7 +118,6 @@ class PendingOffsets:
 
     # Writes. They raise StoreFailed or InvalidOperation, and then change nothing.
 
-    # fault point: pending-offsets.hold
     def hold(self, transaction: TxnKey, group_id: str, offsets: Offsets) -> None:
         """Record the offsets of a transaction that has joined, without a flush."""
         added = [
@@ -220,7 +219,6 @@ class PendingOffsets:
 
     # Internals.
 
-    # fault point: pending-offsets.commit
     def _commit(self, key: TxnKey) -> None:
         """Turn a committed transaction's pending offsets into committed ones. Every prefix of the batches is safe."""
         now_ms = self._committed.get(key, self._scheduler.now_ms())

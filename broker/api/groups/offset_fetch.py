@@ -68,7 +68,6 @@ def refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
     call.answer(topics=topics, error_code=code)
 
 
-# fault point: offset-fetch.catch-up
 def _catch_up(
     node: CoordinatorContext, group_ids: Iterable[str], stable: bool
 ) -> Steps[dict[str, ErrorCode]]:

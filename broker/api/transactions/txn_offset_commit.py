@@ -25,7 +25,6 @@ def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest
     yield from _commit(node, call, request, checked, None)
 
 
-# fault point: txn-offset-commit.commit
 def _commit(
     node: CoordinatorContext,
     call: Call,
