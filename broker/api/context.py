@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 from uuid import UUID
 
+from broker.api.shard_calls import ShardCalls
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.coordinator.offset_participant import OffsetParticipant
@@ -82,7 +83,14 @@ class NodeContext(Protocol):
     def topics(self) -> TopicLookup: ...
 
 
-class MonitoredContext(NodeContext, Protocol):
+class ShardsContext(NodeContext, Protocol):
+    """For handlers whose requests may concern several coordinator shards."""
+
+    @property
+    def shards(self) -> ShardCalls: ...
+
+
+class MonitoredContext(ShardsContext, Protocol):
     """For handlers that report on the node itself."""
 
     @property

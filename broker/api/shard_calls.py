@@ -10,11 +10,11 @@ connections that wait for it instead of returning an error, because its records 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from broker.coordinator.manager import ShardManager
+from broker.coordinator.manager import LOAD_WAIT_MS, ShardManager
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps
 from broker.net.pacing import Step
@@ -97,6 +97,39 @@ class ShardCalls:
             call.confirm_before_answer(self.manager.begin_confirmation(number))
             self._remember(call, number)
         return found
+
+    def enter_each(self, call: Call, keys: Iterable[str]) -> Steps[dict[str, CoordinatorShard | ErrorCode]]:
+        """Like `enter`, for the shard of each transactional id or consumer group. The loads share one wait."""
+        manager = self.manager
+        numbers = {}
+        for key in keys:
+            numbers[key] = manager.number_of(key)
+            yield 3
+        found = {number: manager.find(number) for number in dict.fromkeys(numbers.values())}
+        may_wait = True
+        for number in found:
+            if may_wait or manager.get(number) is not None:
+                found[number] = yield from self.enter(call, number)
+                may_wait = may_wait and found[number] is not ErrorCode.coordinator_load_in_progress
+        return {key: found[number] for key, number in numbers.items()}
+
+    # fault point: shard-calls.enter-all
+    def enter_all(self, call: Call) -> Steps[list[CoordinatorShard] | None]:
+        """Return all shards of this node for a listing, or None while any shard of the cluster does not serve.
+
+        Clients ask every broker and join the lists, so they would not notice a shard that none of them has.
+        """
+        manager = self.manager
+        deadline_ms = self._scheduler.monotonic_ms() + LOAD_WAIT_MS
+        while manager.is_loading and self._scheduler.monotonic_ms() < deadline_ms:
+            yield self._pause
+        if manager.is_loading or not manager.all_have_leaders:
+            return None
+        shards = list(manager)
+        for shard in shards:
+            call.confirm_before_answer(manager.begin_confirmation(shard.number))
+            self._remember(call, shard.number)
+        return shards
 
     def _await_load(self, number: int, resume: Step) -> None:
         self.manager.when_found(number, lambda _: resume())

@@ -121,8 +121,6 @@ class RunsOn(Enum):
     """The node that receives it."""
     CONTROLLER = auto()
     """The metadata leader. Other nodes forward it."""
-    SHARD = auto()
-    """The coordinator shard of the request's transactional id, sink or consumer group."""
 
 
 class Api(NamedTuple):
@@ -162,7 +160,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
         runs_on=ShardKey(GROUP_ID, offset_commit.refuse_all),
     ),
     ApiKey.OFFSET_FETCH: Api(
-        offset_fetch.handle, requires(coordinator_checks.offset_fetch), runs_on=RunsOn.SHARD
+        offset_fetch.handle, requires(coordinator_checks.offset_fetch), runs_on=RunsOn.ANY_NODE
     ),
     ApiKey.FIND_COORDINATOR: Api(
         find_coordinator.handle, requires(coordinator_checks.find_coordinator), runs_on=RunsOn.ANY_NODE
@@ -178,12 +176,12 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.DESCRIBE_GROUPS: Api(
         describe_groups.handle,
         requires(need_on_each(DESCRIBE, GROUP, GROUPS), coordinator_checks.group_operations),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.LIST_GROUPS: Api(
         list_groups.handle,
         requires(unless_on_cluster(DESCRIBE, list_describable(GROUP, "groups", "group_id"))),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.SASL_HANDSHAKE: Api(sasl.handshake, PUBLIC, runs_on=RunsOn.ANY_NODE),
     ApiKey.API_VERSIONS: Api(api_versions.handle, PUBLIC),
@@ -209,7 +207,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.ADD_PARTITIONS_TO_TXN: Api(
         add_partitions_to_txn.handle,
         requires(coordinator_checks.add_partitions_to_txn),
-        runs_on=ShardKey(add_partitions_to_txn.transactional_id, add_partitions_to_txn.refuse_all),
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.ADD_OFFSETS_TO_TXN: Api(
         add_offsets_to_txn.handle,
@@ -260,7 +258,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.DELETE_GROUPS: Api(
         delete_groups.handle,
         audited(need_on_each(DELETE, GROUP, named_items("groups_names", "results", "group_id"))),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.ELECT_LEADERS: Api(elect_leaders.handle, ELECT_LEADERS_API),
     ApiKey.INCREMENTAL_ALTER_CONFIGS: Api(
@@ -308,12 +306,12 @@ API_TABLE: Final[Mapping[int, Api]] = {
             ),
             coordinator_checks.transaction_topics,
         ),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.LIST_TRANSACTIONS: Api(
         list_transactions.handle,
         requires(list_describable(TRANSACTIONAL_ID, "transaction_states", "transactional_id")),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.CONSUMER_GROUP_HEARTBEAT: Api(
         consumer_group_heartbeat.handle,
@@ -327,7 +325,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
             coordinator_checks.assigned_topics,
             coordinator_checks.group_operations,
         ),
-        runs_on=RunsOn.SHARD,
+        runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.LIST_CONFIG_RESOURCES: Api(
         list_config_resources.handle, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))

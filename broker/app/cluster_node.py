@@ -384,7 +384,7 @@ class ClusterNode:
             shard_leader=self.view.shard_leader,
             routes=self.transactions.exchange,
         )
-        self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards, self.metadata_barrier)
+        self._expiry = Expiry(scheduler, self._settings.settings, lambda: self.shards)
         self.monitor = Monitor(self._probe, scheduler, lambda: self._settings.settings.current)
         self.node: RequestRouter = RequestRouter(
             self._settings.settings,

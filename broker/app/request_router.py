@@ -19,7 +19,7 @@ from typing_extensions import Buffer
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
-from broker.api.context import AdminContext, CoordinatorContext, DataContext
+from broker.api.context import AdminContext, CoordinatorContext, DataContext, MonitoredContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
@@ -61,13 +61,6 @@ CHECKED_PER_STEP: Final = 500
 RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
 """How long a request waits for a split or merge to finish, or for this node to catch up."""
-
-
-def _first_key(request: Any) -> str:  # TEMPORARY
-    for name in ("group_id", "groups", "groups_names", "group_ids", "transactional_ids"):
-        if found := getattr(request, name, None):
-            return found if isinstance(found, str) else getattr(found[0], "group_id", found[0])
-    return ""
 
 
 class RequestRouter:
@@ -141,8 +134,6 @@ class RequestRouter:
     def _route(self, api: Api) -> Handler:
         if isinstance(api.runs_on, ShardKey):
             return self.shards.route(api.handler, api.runs_on)
-        if api.runs_on is RunsOn.SHARD:  # TEMPORARY
-            return self.shards.route(api.handler, ShardKey(_first_key, lambda call, *_: call.disconnect("")))
         return api.handler if api.runs_on is RunsOn.ANY_NODE else self._at_the_leader(api.handler)
 
     # The controller.
@@ -412,6 +403,7 @@ class RequestRouter:
 
 if TYPE_CHECKING:
     # The handler table is untyped, so mypy checks here that the targets have what the handlers declare.
+    _MONITORED: type[MonitoredContext] = RequestRouter
     _CONTEXTS: tuple[type[DataContext], type[AdminContext], type[CoordinatorContext]] = (
         RequestRouter,
         Controller,

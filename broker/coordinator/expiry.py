@@ -10,8 +10,7 @@ from collections.abc import Callable, Iterable
 
 from broker.config.broker_settings import BrokerSettings
 from broker.coordinator.shard import CoordinatorShard
-from broker.replicas.raft.metadata_barrier import MetadataBarrier
-from raftish.tasks import Future, TaskScope, next_iteration, sleep
+from raftish.tasks import TaskScope, next_iteration, sleep
 from storage.io.clock import Scheduler
 from txn.retry import AGAIN_MS
 from txn.store import StoreFailed, TryAgain
@@ -25,9 +24,7 @@ class Expiry:
         scheduler: Scheduler,
         settings: BrokerSettings,
         shards: Callable[[], Iterable[CoordinatorShard]],
-        metadata_barrier: MetadataBarrier,
     ) -> None:
-        self._metadata_barrier = metadata_barrier
         self._scheduler = scheduler
         self._settings = settings
         self._shards = shards
@@ -57,17 +54,8 @@ class Expiry:
         config = self._settings.current
         while True:
             await sleep(self._scheduler, config.offsets_retention_check_interval_ms)
-            shards = list(self._shards())
-            # An earlier leader of these shards may have known topics that this node would take for deleted.
-            if not shards or not await self._catch_up():
-                continue
-            for shard in shards:
+            for shard in list(self._shards()):
                 await self._sweep(shard, shard.offset_expiry.part, config.offsets_retention_minutes * 60_000)
-
-    def _catch_up(self) -> Future[bool]:
-        has_caught_up: Future[bool] = Future()
-        self._metadata_barrier.wait(has_caught_up.set_result)
-        return has_caught_up
 
     async def _sweep(self, shard: CoordinatorShard, part: Callable[[int], bool], expiration_ms: int) -> None:
         more = True

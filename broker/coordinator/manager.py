@@ -99,6 +99,16 @@ class ShardManager:
         """Like `not is_loading`, but without the shards whose logs cannot be read."""
         return all(term.loading == term.unreadable for term in self._terms.values())
 
+    @property
+    def all_have_leaders(self) -> bool:
+        """Whether this node leads each shard, or knows another node that does and is up."""
+        view = self._view
+        absent = {None, view.node_id, *view.down_nodes()}
+        count = view.shard_count
+        return count > 0 and all(
+            self.leads(number) or view.shard_leader(number) not in absent for number in range(count)
+        )
+
     def leads(self, number: int) -> bool:
         """Whether this node believes that it leads the shard, which may be unused or still loading."""
         return number in self._term_of

@@ -9,8 +9,8 @@ An offset expires when the retention time has passed:
 Offsets with a pending transactional commit are kept. An empty group without offsets is deleted. Source: Kafka's
 OffsetMetadataManager; KIP-211, KIP-496.
 
-A sweep also deletes the offsets of topics that this node does not know, so the node must have caught up with the
-metadata since it loaded the shard.
+A sweep also deletes the offsets of topics that this node does not know. A node loads a shard only when it knows every
+topic that the shard's earlier leaders knew, so those topics were deleted.
 """
 
 from __future__ import annotations

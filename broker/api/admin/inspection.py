@@ -24,6 +24,13 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> S
             response = inspection.Response(
                 node=shown_status(node.monitor.describe_node(), call.visibility, node.topics)
             )
+        case inspection.DescribeTransactions() if (
+            node.shards.manager.is_loading or not node.shards.manager.all_have_leaders
+        ):
+            response = inspection.Response(
+                error=int(ErrorCode.coordinator_load_in_progress),
+                message="a coordinator shard has no leader or is loading, so the list would be incomplete",
+            )
         case inspection.DescribeTransactions():
             found = node.monitor.describe_transactions(request, call.visibility.transactional_id)
             response = inspection.Response(transactions=shown_transactions(found, call.visibility))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import ConsumerMemberDescription
-from broker.net.call import Call, once_each
+from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import ConsumerGroupDescribeRequest
 
@@ -15,12 +15,18 @@ _CLASSIC, _CONSUMER = 0, 1
 """Kinds of members (version 1 and above)."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: ConsumerGroupDescribeRequest) -> None:
+@stepwise
+def handle(node: ShardsContext, call: Call, request: ConsumerGroupDescribeRequest) -> Steps[None]:
     asked = request.include_authorized_operations
-    call.answer(groups=once_each(request.group_ids, lambda group_id: _group(node, call, group_id, asked)))
+    shards = yield from node.shards.enter_each(call, request.group_ids)
+    call.answer(
+        groups=once_each(request.group_ids, lambda group_id: _group(shards[group_id], call, group_id, asked))
+    )
 
 
-def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorContext | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+    if isinstance(node, ErrorCode):
+        return call.build("DescribedGroup", error_code=node, group_id=group_id)
     group = node.groups.describe_consumer_group(group_id)
     if group is None:
         return call.build(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
@@ -16,7 +16,7 @@ _DELETE_COST_US = 1_000
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
+def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
     results: dict[str, ErrorCode] = {}
     waiting = 1
 
@@ -35,9 +35,14 @@ def handle(node: CoordinatorContext, call: Call, request: DeleteGroupsRequest) -
         results[group_id] = code
         arrived()
 
-    for group_id in dict.fromkeys(request.groups_names):
+    shards = yield from node.shards.enter_each(call, request.groups_names)
+    for group_id, shard in shards.items():
+        if isinstance(shard, ErrorCode):
+            results[group_id] = shard
+            yield 2
+            continue
         waiting += 1
-        delete_group(node, group_id, partial(report, group_id))
+        delete_group(shard, group_id, partial(report, group_id))
         yield 10 if results.get(group_id) is ErrorCode.group_id_not_found else _DELETE_COST_US
     arrived()
 

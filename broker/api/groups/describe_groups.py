@@ -4,22 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.api.operations import GROUP, allowed
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
-from broker.net.call import Call, once_each
+from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import DescribeGroupsRequest
 
 NOT_FOUND_VERSION = 6
 
 
-def handle(node: CoordinatorContext, call: Call, request: DescribeGroupsRequest) -> None:
+@stepwise
+def handle(node: ShardsContext, call: Call, request: DescribeGroupsRequest) -> Steps[None]:
     asked = getattr(request, "include_authorized_operations", False)
-    call.answer(groups=once_each(request.groups, lambda group_id: _group(node, call, group_id, asked)))
+    shards = yield from node.shards.enter_each(call, request.groups)
+    call.answer(
+        groups=once_each(request.groups, lambda group_id: _group(shards[group_id], call, group_id, asked))
+    )
 
 
-def _group(node: CoordinatorContext, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorContext | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+    if isinstance(node, ErrorCode):
+        return call.build("DescribedGroup", error_code=node, group_id=group_id)
     group = group_views.describe(node, group_id)
     if group is None or group.group_type != CLASSIC_TYPE:
         known = call.version < NOT_FOUND_VERSION

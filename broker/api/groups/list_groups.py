@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import ShardsContext
 from broker.groups.group_views import all_groups
-from broker.net.call import Call
+from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import ListGroupsRequest
 
 
-def handle(node: CoordinatorContext, call: Call, request: ListGroupsRequest) -> None:
+@stepwise
+def handle(node: ShardsContext, call: Call, request: ListGroupsRequest) -> Steps[None]:
+    """List the groups of this node's shards."""
+    shards = yield from node.shards.enter_all(call)
+    if shards is None:
+        call.answer(error_code=ErrorCode.coordinator_load_in_progress, groups=())
+        return
     states = {state.strip().lower() for state in getattr(request, "states_filter", ())}
     types = {kind.strip().lower() for kind in getattr(request, "types_filter", ())}
     call.answer(
@@ -22,13 +28,9 @@ def handle(node: CoordinatorContext, call: Call, request: ListGroupsRequest) -> 
                 group_state=group.state.value,
                 group_type=group.group_type,
             )
-            for group in all_groups(node)
+            for shard in shards
+            for group in all_groups(shard)
             if (not states or group.state.value.lower() in states)
             and (not types or group.group_type in types)
         ),
     )
-
-
-def answer_empty(call: Call, request: ListGroupsRequest, code: ErrorCode) -> None:
-    """Answer on a node that coordinates no consumer group."""
-    call.answer(error_code=code, groups=())

@@ -7,8 +7,9 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.api.waits import result_of
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
 from txn.keys import TxnKey
 from txn.transaction import TopicPartition
@@ -26,32 +27,31 @@ _Seen = set[tuple[str, str | UUID | None, int]]
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: OffsetFetchRequest) -> Steps[None]:
+def handle(node: ShardsContext, call: Call, request: OffsetFetchRequest) -> Steps[None]:
     stable = getattr(request, "require_stable", False)
     is_batched = call.version >= BATCHED_VERSION
-    group_ids = (
-        dict.fromkeys(group.group_id for group in request.groups) if is_batched else [request.group_id]
-    )
-    codes = yield from _catch_up(node, group_ids, stable)
+    group_ids = (group.group_id for group in request.groups) if is_batched else [request.group_id]
+    shards = yield from node.shards.enter_each(call, group_ids)
+    yield from _catch_up(shards, stable)
     seen: _Seen = set()
     if is_batched:
         # A group is listed in full only once, whatever else its entries say.
         groups = once_each(
             request.groups,
-            lambda group: _group(node, call, group, codes[group.group_id], stable, seen),
+            lambda group: _group(shards[group.group_id], call, group, stable, seen),
             key=lambda group: group.group_id if group.topics is None else id(group),
         )
         call.answer(groups=groups)
-    elif codes[request.group_id] is ErrorCode.none:
+    elif isinstance(shard := shards[request.group_id], ErrorCode):
+        _refuse(call, request, shard)
+    else:
         topics = _topics(
-            node, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
+            shard, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
         )
         call.answer(topics=topics, error_code=ErrorCode.none)
-    else:
-        refuse(call, request, codes[request.group_id])
 
 
-def refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
+def _refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
     """Answer a request for one group with an error. Version 1 has no top-level error, so each partition carries it."""
     topics = (
         call.build(
@@ -68,44 +68,41 @@ def refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
     call.answer(topics=topics, error_code=code)
 
 
-def _catch_up(
-    node: CoordinatorContext, group_ids: Iterable[str], stable: bool
-) -> Steps[dict[str, ErrorCode]]:
-    """Learn of the topics and the outcomes that the client may know. Returns whether that succeeded for each group.
+def _catch_up(shards: dict[str, CoordinatorShard | ErrorCode], stable: bool) -> Steps[None]:
+    """Learn of the topics and the outcomes that the client may know. Where that fails, an error replaces the shard.
 
     A consumer that got no offset, or an older one, would skip or repeat records.
     """
-    if not (yield from result_of(node.metadata_barrier.wait)):
-        return dict.fromkeys(group_ids, ErrorCode.coordinator_load_in_progress)
-    pending = node.offsets.pending
-    holders = {}
-    for group_id in group_ids:
-        # A transaction cannot have committed before it is closed here. An aborted one only makes offsets unstable.
-        holders[group_id] = {key for key in pending.holders(group_id) if stable or pending.is_closed(key)}
-        yield 2 + len(pending.partitions(group_id)) // 8
-    in_doubt: Collection[TxnKey] = set().union(*holders.values())
-    if in_doubt:
-        in_doubt = yield from result_of(partial(node.participant.settle, in_doubt))
-    return {
-        group_id: ErrorCode.none
-        if stable or keys.isdisjoint(in_doubt)
-        else ErrorCode.coordinator_load_in_progress
-        for group_id, keys in holders.items()
-    }
+    holders: dict[CoordinatorShard, dict[str, set[TxnKey]]] = {}
+    for group_id, shard in shards.items():
+        if not isinstance(shard, ErrorCode):
+            pending = shard.offsets.pending
+            # A transaction cannot have committed before it is closed here. An orphan only makes offsets unstable.
+            held = {key for key in pending.holders(group_id) if stable or pending.is_closed(key)}
+            holders.setdefault(shard, {})[group_id] = held
+            yield 2 + len(pending.partitions(group_id)) // 8
+    knows_topics = not holders or (yield from result_of(next(iter(holders)).metadata_barrier.wait))
+    for shard, by_group in holders.items():
+        in_doubt: Collection[TxnKey] = set().union(*by_group.values())
+        if in_doubt and knows_topics:
+            in_doubt = yield from result_of(partial(shard.participant.settle, in_doubt))
+        for group_id, held in by_group.items():
+            if not (knows_topics and (stable or held.isdisjoint(in_doubt))):
+                shards[group_id] = ErrorCode.coordinator_load_in_progress
 
 
 def _group(
-    node: CoordinatorContext,
+    node: CoordinatorContext | ErrorCode,
     call: Call,
     group: OffsetFetchRequestGroup,
-    refused: ErrorCode,
     stable: bool,
     seen: _Seen,
 ) -> Any:
-    if refused is ErrorCode.none:
-        refused = node.groups.validate_offset_fetch(
-            group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
-        )
+    if isinstance(node, ErrorCode):
+        return call.build("OffsetFetchResponseGroup", group_id=group.group_id, topics=(), error_code=node)
+    refused = node.groups.validate_offset_fetch(
+        group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
+    )
     topics: Iterable[Any] = ()
     if refused is ErrorCode.none:
         topics = _topics(node, call, group.group_id, group.topics, stable, seen, "OffsetFetchResponseTopics")

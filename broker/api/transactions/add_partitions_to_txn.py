@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.api.transactions.txn_errors import code_for
 from broker.api.waits import catch_up_on_topics
 from broker.net.call import Call, Steps, stepwise
@@ -21,7 +22,7 @@ BATCHED_VERSION = 4
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: AddPartitionsToTxnRequest) -> Steps[None]:
+def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) -> Steps[None]:
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
@@ -71,40 +72,8 @@ def handle(node: CoordinatorContext, call: Call, request: AddPartitionsToTxnRequ
     arrived()
 
 
-def transactional_id(request: AddPartitionsToTxnRequest) -> str:
-    transactions = getattr(request, "transactions", ())
-    return (
-        transactions[0].transactional_id
-        if transactions
-        else getattr(request, "v3_and_below_transactional_id", "")
-    )
-
-
-def refuse_all(call: Call, request: AddPartitionsToTxnRequest, code: ErrorCode) -> None:
-    """Respond with `code` for every partition."""
-
-    def codes(topics: Sequence[AddPartitionsToTxnTopic]) -> dict[tuple[str, int], ErrorCode]:
-        return {(topic.name, index): code for topic in topics for index in topic.partitions}
-
-    if call.version < BATCHED_VERSION:
-        topics = request.v3_and_below_topics
-        call.answer(results_by_topic_v3_and_below=_results(call, topics, codes(topics)))
-        return
-    call.answer(
-        error_code=ErrorCode.none,
-        results_by_transaction=(
-            call.build(
-                "AddPartitionsToTxnResult",
-                transactional_id=one.transactional_id,
-                topic_results=_results(call, one.topics, codes(one.topics)),
-            )
-            for one in request.transactions
-        ),
-    )
-
-
 def _add(
-    node: CoordinatorContext,
+    context: ShardsContext,
     call: Call,
     name: str,
     producer_id: int,
@@ -114,6 +83,10 @@ def _add(
     *,
     verify_only: bool = False,
 ) -> Steps[None]:
+    node = yield from context.shards.enter(call, context.shards.manager.number_of(name))
+    if isinstance(node, ErrorCode):
+        reply(defaultdict(lambda: node))
+        return
     exists: dict[tuple[str, int], bool] = {}
     yield 30
     yield from catch_up_on_topics(

@@ -4,28 +4,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import CoordinatorContext, ShardsContext
 from broker.api.transactions.transaction_states import state_name
-from broker.net.call import Call, once_each
+from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import DescribeTransactionsRequest
 
 _NO_TIME = -1
 
 
-def handle(node: CoordinatorContext, call: Call, request: DescribeTransactionsRequest) -> None:
+@stepwise
+def handle(node: ShardsContext, call: Call, request: DescribeTransactionsRequest) -> Steps[None]:
+    shards = yield from node.shards.enter_each(call, request.transactional_ids)
     call.answer(
-        transaction_states=once_each(request.transactional_ids, lambda name: _state(node, call, name))
+        transaction_states=once_each(request.transactional_ids, lambda name: _state(shards[name], call, name))
     )
 
 
-def _state(node: CoordinatorContext, call: Call, name: str) -> Any:
-    held = node.coordinator.get(name)
+def _state(node: CoordinatorContext | ErrorCode, call: Call, name: str) -> Any:
+    held = None if isinstance(node, ErrorCode) else node.coordinator.get(name)
     if held is None:
         code = ErrorCode.transactional_id_not_found if name else ErrorCode.invalid_request
         return call.build(
             "TransactionState",
-            error_code=code,
+            error_code=node if name and isinstance(node, ErrorCode) else code,
             transactional_id=name,
             transaction_start_time=_NO_TIME,
             producer_id=-1,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
+from broker.api.context import ShardsContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
 from broker.groups.patterns import compile_pattern
 from broker.net.call import Call, Steps, stepwise
@@ -13,8 +13,8 @@ _NO_DURATION = -1
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
-    """Serve ListTransactions.
+def handle(node: ShardsContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
+    """List the transactional ids of this node's shards.
 
     The duration filter matches only ids that have a running transaction.
     """
@@ -27,9 +27,14 @@ def handle(node: CoordinatorContext, call: Call, request: ListTransactionsReques
     except KafkaError as refused:
         call.answer(error_code=refused.code, unknown_state_filters=(), transaction_states=())
         return
+    shards = yield from node.shards.enter_all(call)
+    if shards is None:
+        code = ErrorCode.coordinator_load_in_progress
+        call.answer(error_code=code, unknown_state_filters=(), transaction_states=())
+        return
     now_ms = node.scheduler.now_ms()
     found = []
-    for held in list(node.coordinator.transactional_ids()):
+    for held in (held for shard in shards for held in list(shard.coordinator.transactional_ids())):
         yield 2 if pattern is None else 10 + len(held.name) // 8
         state = state_name(held)
         if states and state not in states:
@@ -53,9 +58,3 @@ def handle(node: CoordinatorContext, call: Call, request: ListTransactionsReques
         unknown_state_filters=tuple(sorted(states - KNOWN)),
         transaction_states=tuple(found),
     )
-
-
-def answer_empty(call: Call, request: ListTransactionsRequest, code: ErrorCode) -> None:
-    """Answer on a node that coordinates no transactions."""
-    unknown = tuple(sorted(set(request.state_filters) - KNOWN))
-    call.answer(error_code=code, unknown_state_filters=unknown, transaction_states=())

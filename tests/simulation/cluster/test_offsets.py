@@ -14,7 +14,7 @@ import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, nothing_is_lost
-from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor
+from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, read_committed
 from tests.simulation.cluster.mutants import offset_mutants
 from txn import keys
 from txn.messages import Committed, Prepare, Resolve
@@ -141,8 +141,8 @@ class Scene:
             node, _ = self.cluster.leader("t", 0)
             if node not in self.cluster.members:
                 return None, None
-            code, values, _ = self.cluster.read(node, "t", 0, committed=True)
-            return code if code is OK else None, values
+            found = read_committed(self.cluster, node, "t", 0)
+            return (None, None) if found is None else (OK, found[0])
 
         return self.until_answered(attempt)[1]
 

@@ -50,3 +50,13 @@ def applies_offsets_in_the_order_of_outcomes():
 def trusts_its_own_topics():
     """A node that is behind on the metadata answers for a topic that was deleted and created again."""
     return patch.object(MetadataBarrier, "wait", lambda self, done: done(True))
+
+
+def lists_only_the_shards_that_serve():
+    """ListGroups reports no error while a shard has no leader."""
+
+    def enter_all(self, call):
+        yield 1
+        return list(self.manager)
+
+    return patch.object(*fault_point("shard-calls.enter-all"), enter_all)
