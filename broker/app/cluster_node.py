@@ -744,6 +744,7 @@ class ClusterNode:
             replicas = (hosted.replica for hosted in self.replica_manager.active())
             if any(replica is not None and replica.would_miss_close_checkpoint for replica in replicas):
                 await sleep(self._scheduler, self._heartbeat_ms)
+        await self.shards.write_out()
         self.leaderships.close()
         self.shards.close()
         self._metadata_leader.follow()

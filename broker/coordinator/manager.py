@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -13,9 +14,10 @@ from broker.coordinator.trimming import drop_old_segments
 from broker.metadata.shards import shard_of
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.view import RangesView
+from raftish.tasks import completion
 from storage.io.clock import Scheduler, Timer
 from txn.participant.partition import Partition
-from wire.errors import ErrorCode
+from wire.errors import ErrorCode, KafkaError
 
 LOAD_WAIT_MS: Final = 2_000
 """How long a request waits for its shard to be loaded."""
@@ -197,6 +199,13 @@ class ShardManager:
         for term in self._terms.values():
             for store in term.stores.values():
                 store.journal.flush_now()
+
+    async def write_out(self) -> None:
+        """Return when all batches are in this node's logs, where closing the replicas flushes them."""
+        self.flush()
+        for term in list(self._terms.values()):
+            with contextlib.suppress(KafkaError):  # the term has ended
+                await completion(term.replica.when_written)
 
     def close(self) -> None:
         self._is_closed = True

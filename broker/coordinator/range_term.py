@@ -107,10 +107,10 @@ class RangeTerm:
         """Load or create a shard that does not serve yet, before the others."""
         if number in self._queue:
             self._queue.remove(number)
-        elif number in self.loading:
-            return
-        self.loading.add(number)
-        self._enqueue(number)
+            self._queue.insert(0, number)
+        elif number not in self.loading:
+            self.loading.add(number)
+            self._enqueue(number)
 
     def _enqueue(self, number: int) -> None:
         self._queue.insert(0, number)
