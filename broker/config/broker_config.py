@@ -60,13 +60,13 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     partitions_per_topic: Positive = 10_000
     """Partitions of one topic. Exceeding it gives INVALID_PARTITIONS."""
     open_transactions: Positive = 20_000
-    """Transactions that are open at the same time. Exceeding it gives POLICY_VIOLATION."""
+    """Open transactions that one node coordinates. Exceeding it gives POLICY_VIOLATION."""
     open_transactions_per_principal: Positive = 5_000
-    """Open transactions of one authenticated principal."""
+    """Open transactions of one authenticated principal that one node coordinates."""
     producer_ids_per_principal: Positive = 100_000
-    """New producer ids per hour for one authenticated principal."""
+    """New producer ids per hour that one node gives to one authenticated principal."""
     transactional_ids: Positive = 1_000_000
-    """Transactional ids that have not expired."""
+    """Transactional ids that one node coordinates and that have not expired."""
     producers_per_topic: Positive = 200_000
     """Producer states per range, one per producer and partition. The longest idle one is evicted."""
     ranges_per_topic: Positive = 256
@@ -76,7 +76,7 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     compaction process.
     """
     groups: Positive = 10_000
-    """Consumer groups. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
+    """Consumer groups that one node coordinates. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     group_members: Positive = 2_000
     """Members of one consumer group. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     offset_metadata_bytes: Positive = 4_096

@@ -10,7 +10,7 @@ NOTES = {
     "ListOffsets": "Earliest, latest, by timestamp, the largest timestamp, and the offsets of tiered storage.",
     "JoinGroup": "The classic protocol, with static membership and cooperative rebalancing.",
     "DescribeGroups": "Classic groups only.",
-    "ListGroups": "Only the coordinator lists groups. Filters by state and type are supported.",
+    "ListGroups": "Each node lists the groups that it coordinates. Filters by state and type are supported.",
     "CreateTopics": "Accepts an explicit replica assignment.",
     "DeleteRecords": "Responds when the new log start is durable. Disk space is freed with the segment.",
     "OffsetForLeaderEpoch": "A leader epoch is a Raft term.",

@@ -14,7 +14,7 @@ import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, nothing_is_lost
-from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, read_committed
+from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, all_seen, read_committed
 from tests.simulation.cluster.mutants import offset_mutants
 from txn import keys
 from txn.messages import Committed, Prepare, Resolve
@@ -395,7 +395,7 @@ def test_records_and_offsets_agree_under_random_failures(seed):
             position = max(0, scene.until_answered(partial(stable_offset, scene))[1])
     cluster.heal()
     scene.wait_until_clean()
-    assert scene.visible() == [b"%d" % number for number in range(8)]
+    assert all_seen(cluster, partitions=[0])[0] == [b"%d" % number for number in range(8)]
 
 
 def stable_offset(scene):

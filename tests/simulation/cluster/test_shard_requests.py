@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from broker.config.broker_config import Limits
@@ -10,6 +12,7 @@ from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic
+from txn.store import TryAgain
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -163,3 +166,34 @@ def test_limits_apply_to_all_shards_of_a_node_together():
         third.client.ask(ApiKey.JOIN_GROUP, 5, **third.join_fields()).error_code
         is ErrorCode.group_max_size_reached
     )
+
+
+def test_expiry_resumes_when_the_store_takes_writes_again():
+    world = SimNode(
+        transactional_id_expiration_ms=1_000,
+        transaction_remove_expired_transaction_cleanup_interval_ms=10_000,
+    )
+    assert Producer(world.client(), "p").init() is OK
+    with patch.object(world.store_of("p"), "apply", side_effect=TryAgain("full")):
+        world.scheduler.advance(11_000)
+    assert world.coordinator_of("p").get("p") is not None
+    world.scheduler.advance(100)
+    assert world.coordinator_of("p").get("p") is None
+
+
+def test_shards_have_no_timers_while_idle():
+    world = SimNode()
+    create_topic(world.client(), "t", 1)
+
+    def timers():
+        world.scheduler.advance(120_000)
+        return sum(not timer.cancelled for *_, timer in world.scheduler._timers)
+
+    before = timers()
+    for name in NAMES:
+        producer = Producer(world.client(), name)
+        assert producer.init() is OK
+        assert producer.commit_offsets(f"group of {name}", {("t", 0): 1}) is OK
+        assert producer.end() is OK
+    assert len(list(world.member.shards)) > 10
+    assert timers() <= before

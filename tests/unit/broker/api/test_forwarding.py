@@ -12,6 +12,7 @@ from broker.api.table import HANDLERS, PERMISSIONS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
 from broker.security.access import AccessControl
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
@@ -186,27 +187,13 @@ OFFSETS_SENT = TRANSACTION | {
     ],
 )
 def test_transactional_requests_get_not_coordinator(key, version, fields, code_of):
-    assert code_of(client_of_another().ask(key, version, **fields)) is ErrorCode.not_coordinator
+    """They are never forwarded, because librdkafka looks for a new coordinator only on this error."""
+    cluster = SimRanges(1, coordinator_shards=1)
+    other = (cluster.coordinator_of("p").node_id + 1) % 3
+    assert code_of(cluster.ask(other, key, version, **fields)) is ErrorCode.not_coordinator
 
 
-@pytest.mark.parametrize(
-    ("key", "version", "fields"),
-    [
-        (ApiKey.METADATA, 9, {"topics": None}),
-        (ApiKey.FIND_COORDINATOR, 3, {"key_type": 1, "key": "p"}),
-        (
-            ApiKey.INIT_PRODUCER_ID,
-            4,
-            {
-                "transactional_id": None,
-                "transaction_timeout": -1,
-                "producer_id": -1,
-                "producer_epoch": -1,
-            },
-        ),
-    ],
-)
-def test_request_for_any_node_closes_the_connection_so_the_client_tries_another(key, version, fields):
+def test_request_for_the_controller_closes_the_connection_so_the_client_tries_another():
     client = client_of_another()
-    client.send(key, version, **fields)
+    client.send(ApiKey.METADATA, 9, topics=None)
     assert client.closed

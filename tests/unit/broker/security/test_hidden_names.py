@@ -121,7 +121,7 @@ def test_problems_keep_their_kind_but_hide_what_they_are_about(operator_world, m
 
 class PatternMember:
     def __init__(self, world, user, pattern, group="g"):
-        self._client = world.client(user)
+        self._client = world.client(user, node=world.coordinator)
         self._fields = {"group_id": group, "member_id": user, "subscribed_topic_regex": pattern}
         self.epoch, self.owned = 0, ()
 
@@ -154,7 +154,9 @@ def test_a_pattern_cannot_probe_for_hidden_topics(world):
     world.create_topics("t-secret-too")
     assert settle(world, *members) == [set(), set()]
     right, wrong = (
-        world.client("mallory").call(ApiKey.CONSUMER_GROUP_DESCRIBE, group_ids=list(guesses)).groups
+        world.client("mallory", node=world.coordinator)
+        .call(ApiKey.CONSUMER_GROUP_DESCRIBE, group_ids=list(guesses))
+        .groups
     )
     assert (right.error_code, right.group_epoch) == (wrong.error_code, wrong.group_epoch)
 

@@ -106,12 +106,12 @@ def test_listings_show_only_what_the_caller_may_describe(world):
         "alice",
         *(f"describe {kind} {x}-seen" for x in "bd" for kind in ("topic", "group", "transactional_id")),
     )
-    admin, alice = world.client(), world.client("alice")
+    admin, alice = world.client(node=world.coordinator), world.client("alice")
     offsets = [{"name": name, "partitions": [{"partition_index": 0}]} for name in ids]
     for name in ids:
         admin.ask(ApiKey.OFFSET_COMMIT, 8, group_id=name, topics=offsets)
         admin.call(ApiKey.INIT_PRODUCER_ID, transactional_id=name, transaction_timeout=60_000)
-    at_controller = world.client("alice", node=world.controller)
+    at_coordinator = world.client("alice", node=world.coordinator)
     pages = [alice.call(ApiKey.DESCRIBE_TOPIC_PARTITIONS, response_partition_limit=1)]
     pages.append(
         alice.call(ApiKey.DESCRIBE_TOPIC_PARTITIONS, response_partition_limit=1, cursor=pages[0].next_cursor)
@@ -119,10 +119,10 @@ def test_listings_show_only_what_the_caller_may_describe(world):
     for response in (
         alice.call(ApiKey.METADATA, topics=None),
         alice.ask(ApiKey.METADATA, 0, topics=[]),
-        alice.ask(ApiKey.OFFSET_FETCH, 7, group_id="b-seen", topics=None),
-        alice.ask(ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": "b-seen", "topics": None}]),
-        at_controller.call(ApiKey.LIST_GROUPS),
-        at_controller.call(ApiKey.LIST_TRANSACTIONS),
+        at_coordinator.ask(ApiKey.OFFSET_FETCH, 7, group_id="b-seen", topics=None),
+        at_coordinator.ask(ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": "b-seen", "topics": None}]),
+        at_coordinator.call(ApiKey.LIST_GROUPS),
+        at_coordinator.call(ApiKey.LIST_TRANSACTIONS),
         pages,
     ):
         assert "b-seen" in repr(response)
@@ -141,7 +141,7 @@ def test_listings_show_only_what_the_caller_may_describe(world):
 def test_a_described_transaction_hides_topics_and_keeps_its_times(world):
     world.create_topics("seen", "hidden")
     world.grant("alice", "describe transactional_id *", "describe topic seen")
-    admin = world.client(node=world.controller)
+    admin = world.client(node=world.coordinator)
     for name in ("idle", "open"):
         granted = admin.call(ApiKey.INIT_PRODUCER_ID, transactional_id=name, transaction_timeout=60_000)
     world.scheduler.advance(1_500 - world.scheduler.now_ms() % 1_000)
@@ -153,7 +153,9 @@ def test_a_described_transaction_hides_topics_and_keeps_its_times(world):
         v3_and_below_producer_id=granted.producer_id,
         v3_and_below_topics=[{"name": name, "partitions": [0]} for name in ("seen", "hidden")],
     )
-    response = world.client("alice").call(ApiKey.DESCRIBE_TRANSACTIONS, transactional_ids=["idle", "open"])
+    response = world.client("alice", node=world.coordinator).call(
+        ApiKey.DESCRIBE_TRANSACTIONS, transactional_ids=["idle", "open"]
+    )
     idle, running = response.transaction_states
     assert idle.transaction_start_time is None
     assert abs(codec.timestamp_ms(running.transaction_start_time) - started_ms) <= 1

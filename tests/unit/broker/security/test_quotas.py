@@ -114,13 +114,16 @@ def begin(client, name):
 
 def test_open_transactions_are_limited_per_principal(nodes):
     world = World(nodes, security=OPEN, limits=Limits(open_transactions_per_principal=1))
-    _, first = begin(world.client("alice"), "a1")
+    _, first = begin(world.client("alice", node=world.coordinator), "a1")
     if nodes == 1:
         world.sim.kill()
-    assert begin(world.client("alice"), "a2")[0] is ErrorCode.policy_violation
-    assert begin(world.client("bob"), "b1")[0] is ErrorCode.none
-    assert world.client("alice").call(ApiKey.END_TXN, **first).error_code is ErrorCode.none
-    assert begin(world.client("alice"), "a2")[0] is ErrorCode.none
+    assert begin(world.client("alice", node=world.coordinator), "a2")[0] is ErrorCode.policy_violation
+    assert begin(world.client("bob", node=world.coordinator), "b1")[0] is ErrorCode.none
+    assert (
+        world.client("alice", node=world.coordinator).call(ApiKey.END_TXN, **first).error_code
+        is ErrorCode.none
+    )
+    assert begin(world.client("alice", node=world.coordinator), "a2")[0] is ErrorCode.none
 
 
 def test_new_producer_ids_are_limited_per_principal(nodes):
@@ -128,7 +131,7 @@ def test_new_producer_ids_are_limited_per_principal(nodes):
 
     def init(user, name=None):
         return (
-            world.client(user)
+            world.client(user, node=world.coordinator)
             .call(ApiKey.INIT_PRODUCER_ID, transactional_id=name, transaction_timeout=1000)
             .error_code
         )

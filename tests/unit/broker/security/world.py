@@ -44,7 +44,7 @@ class World:
         if nodes == 1:
             self.sim = SimNode(security=security, **config)
         else:
-            self.sim = SimRanges(1, security=security, **config)
+            self.sim = SimRanges(1, security=security, coordinator_shards=1, **config)
             self.sim.controller()
             self.sim.run_until(lambda: all(one.access.is_current for one in self.sim.members.values()))
         self.node.access.audit.sink = lambda line: self.audit.append(json.loads(line))
@@ -62,6 +62,11 @@ class World:
     @property
     def controller(self):
         return self.node if isinstance(self.sim, SimNode) else self.sim.controller().node
+
+    @property
+    def coordinator(self):
+        """The node that coordinates all groups and transactions. The cluster has one shard."""
+        return self.node if isinstance(self.sim, SimNode) else self.sim.coordinator_of("").node
 
     def client(self, user="admin", *, host=ADDRESS, node=None):
         return Client(node or self.node, self.scheduler, caller=Caller(f"User:{user}", host))

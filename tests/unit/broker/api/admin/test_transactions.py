@@ -299,6 +299,8 @@ class TestAborts:
     def test_admin_abort_during_a_commit(self) -> None:
         world = world_with_topic()
         producer = open_transaction(world)
+        # Once the write is flushed, the abort does not wait for it, and reaches the coordinator before the decision.
+        world.scheduler.advance(1_000)
         identity = producer.producer_id, producer.epoch
         number = producer.end_request(True)
         admin = world.client()
