@@ -100,8 +100,6 @@ class Metadata:
             self.members = membership.decode(packed) if packed else None
         self.log_goes_on = False
         """Whether the log continues the snapshot. If not, a snapshot installation was interrupted."""
-        self.settled: Records = {}
-        """The `/txn/` records that are deleted from the metadata but still in the log."""
         self.terms: list[int] = []
         """The term of each log entry, starting at `first_index - 1`."""
         self.torn: tuple[str, int] | None = None
@@ -127,7 +125,6 @@ class Metadata:
             for entry in log.entries(index, log.last_index, _READ_BYTES):
                 self._apply(entry)
             index = entry.index + 1
-        self.settled = {key: value for key, value in self.settled.items() if key not in self.records}
 
     def _apply(self, entry: Entry) -> None:
         is_new = entry.index > self.snapshot_lsn
@@ -135,15 +132,11 @@ class Metadata:
             self.last_index, self.last_term = entry.index, entry.term
         if entry.kind is Kind.MEMBERSHIP and is_new:
             self.members = membership.decode(entry.payload)
-        elif entry.kind is Kind.NORMAL:
-            next_sequence, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
-            puts = dict(zip(flat[::2], flat[1::2], strict=True))
-            self.settled |= {key: value for key, value in puts.items() if key.startswith(keys.TXNS)}
-            if is_new:
-                self.next_sequence = next_sequence
-                self.records |= puts
-                for key in deletes:
-                    self.records.pop(key, None)
+        elif entry.kind is Kind.NORMAL and is_new:
+            self.next_sequence, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
+            self.records.update(zip(flat[::2], flat[1::2], strict=True))
+            for key in deletes:
+                self.records.pop(key, None)
 
     @property
     def ranges(self) -> dict[int, RangeRecord]:

@@ -12,7 +12,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from broker.cli.offline.stopped_node import Records, Replica
+from broker.cli.offline.shard_records import ShardRecords
+from broker.cli.offline.stopped_node import Replica
 from broker.cli.offline.transaction_traces import Tail, Trace
 from broker.metadata.records import RangeRecord
 from storage.segment.payloads import Outcomes, TxnKey
@@ -21,20 +22,15 @@ from txn.transaction import State
 
 
 class Coordinators:
-    """What this node's logs of the coordinators hold.
+    """What this node's logs of the coordinator shards hold. `shards` lacks those that have no log here."""
 
-    Args:
-        records: The records at the end of the logs.
-        deleted: The last values of the deleted `/txn/` records that are still in the logs.
-        last_seqs: For each shard that has a log here, the highest txn_seq that it ever recorded there.
-    """
-
-    def __init__(self, records: Records, deleted: Records, last_seqs: Mapping[int, int]) -> None:
-        self._records = records
-        self._last_seqs = last_seqs
+    def __init__(self, shards: Mapping[int, ShardRecords]) -> None:
+        self._shards = shards
+        self._records = {path: value for shard in shards.values() for path, value in shard.live.items()}
         self.headers: dict[TxnKey, dict[str, Any]] = {
             keys.parse_txn(path): value
-            for path, value in (deleted | records).items()
+            for shard in shards.values()
+            for path, value in (shard.deleted | shard.live).items()
             if path.startswith(keys.TXNS)
         }
 
@@ -43,8 +39,8 @@ class Coordinators:
 
     def is_newer(self, key: TxnKey) -> bool:
         """Return whether the transaction began after the end of its coordinator's log."""
-        last_seq = self._last_seqs.get(keys.shard_of_seq(key[2]))
-        return last_seq is not None and key[2] > last_seq
+        shard = self._shards.get(keys.shard_of_seq(key[2]))
+        return shard is not None and key[2] > shard.last_seq
 
     def may_have_committed(self, key: TxnKey) -> bool:
         """Return whether the record lists all participants, and the coordinator cannot still choose to abort."""

@@ -19,7 +19,8 @@ Every step can be repeated, so an interrupted recovery is simply run again.
 
 from __future__ import annotations
 
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -27,6 +28,7 @@ import msgpack
 
 from broker.app import fenced_nodes
 from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner
+from broker.cli.offline.shard_records import ShardRecords, read_shard
 from broker.cli.offline.stopped_node import (
     Metadata,
     NullScheduler,
@@ -53,15 +55,17 @@ from raftish.core import membership
 from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
 from storage.io.disk import Disk
+from storage.log.range_reader import RangeReader
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.replica import RangeReplica
-from storage.recovery.replica_recovery import open_replica
+from storage.recovery.replica_recovery import ReplicaRecovery, open_replica
 from storage.segment.format import SIDECAR_SUFFIX, CorruptLog
 from storage.segment.layout import RangeHooks
 from storage.segment.numbering import MEMBERSHIP, NORMAL
 from storage.segment.numbering import Entry as StoredEntry
 from storage.segment.payloads import Outcomes, encode_transaction_entry
 from txn import keys
+from wire.errors import KafkaError
 
 OPS_IN_BATCH: Final = 1000
 
@@ -221,25 +225,41 @@ class Recovery:
         planner = Planner(self._metadata.records, here, self._now_ms, replace_lost=self._replace_lost)
         return planner.make(found.members.voters | found.members.learners)
 
-    def _transaction_records(self) -> Coordinators:
-        records, deleted = self._metadata.records, self._metadata.settled
-        seqs = (keys.parse_txn(path)[2] for path in (*records, *deleted) if path.startswith(keys.TXNS))
-        return Coordinators(records, deleted, {0: max(seqs, default=0)})
+    @contextmanager
+    def _scanned(self, group: int) -> Iterator[ReplicaRecovery]:
+        record = self.found.ranges[group]
+        try:
+            with scanned(self._disk, directory(group), record.id, record.first, record.last) as scan:
+                yield scan
+        except (CorruptLog, KafkaError) as error:
+            raise _damaged(record, error) from error
+
+    def _read_shards(self) -> dict[int, ShardRecords]:
+        """Read each shard from the local range that has most of it. During a split that may be the parent."""
+        shards: dict[int, ShardRecords] = {}
+        for group in self.found.replicas:
+            if self.found.ranges[group].holds_shards:
+                with self._scanned(group) as scan:
+                    log = RangeReader(scan.first, scan.last, scan.config, scan.partitions)
+                    for number in range(scan.first, scan.last + 1):
+                        if (
+                            number not in shards
+                            or log.partition(number).end_offset > shards[number].end_offset
+                        ):
+                            shards[number] = read_shard(log, number)
+        return shards
 
     def _planned_transactions(self) -> TransactionPlan:
-        found, coordinators = self.found, self._transaction_records()
+        found, coordinators = self.found, Coordinators(self._read_shards())
         known = {*coordinators.headers, *(key for one in found.replicas.values() for key in one.unresolved)}
         producers = {producer_id for producer_id, _, _ in coordinators.headers}
         tails: dict[int, Tail] = {}
         for group in found.replicas:
-            record = found.ranges[group]
-            try:
-                with scanned(self._disk, directory(group), record.id, record.first, record.last) as scan:
+            if not found.ranges[group].holds_shards:
+                with self._scanned(group) as scan:
                     tails[group] = read_tail(
                         scan, lambda key: key in known or coordinators.is_newer(key), producers
                     )
-            except CorruptLog as error:
-                raise _damaged(record, error) from error
         replicas = {**found.replicas, **dict.fromkeys(found.replaced, _UNKNOWN)}
         return TransactionPlanner(coordinators, found.ranges, replicas, tails).make()
 
@@ -386,7 +406,7 @@ def name_of(record: RangeRecord) -> str:
     return f"{record.topic} {span}"
 
 
-def _damaged(record: RangeRecord, error: CorruptLog) -> CannotRecover:
+def _damaged(record: RangeRecord, error: Exception) -> CannotRecover:
     return CannotRecover(
         f"{record.topic} {record.first}-{record.last} is damaged: {error}. Move its directory away to treat it as lost"
     )

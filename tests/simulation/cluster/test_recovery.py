@@ -240,7 +240,9 @@ def test_prepared_transaction_with_a_lost_range_is_aborted():
     list(transactor.begin())
     for partition in PARTITIONS:
         list(transactor.write(partition, [b"prepared"]))
-    client = cluster.client(cluster.controller().node_id)
+    cluster.move_coordinator("x", 0)
+    store = cluster.shard_of("x").store
+    client = cluster.client(0)
     client.send(
         ApiKey.END_TXN,
         5,
@@ -251,8 +253,8 @@ def test_prepared_transaction_with_a_lost_range_is_aborted():
     )
 
     def is_prepared():
-        found = [value for _, value in cluster.members[0].metadata.view.scan(keys.TXNS)]
-        return any(one.value["state"] in ("PREPARING", "COMMITTED") for one in found)
+        found = [one for _, one in store.scan(keys.TXNS) if one.value["state"] in ("PREPARING", "COMMITTED")]
+        return any(one.version <= store.durable_lsn for one in found)
 
     cluster.run_until(is_prepared)
     here = [n for n in PARTITIONS if cluster.leader("t", n)[0] == 0]

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from broker.cli.offline.shard_records import ShardRecords
 from broker.cli.offline.stopped_node import Replica
 from broker.cli.offline.transaction_plan import Coordinators, TransactionPlan, TransactionPlanner
 from broker.cli.offline.transaction_traces import Tail, Trace
@@ -38,7 +39,9 @@ def resolved():
 def planned(logs, live=(), deleted=(), last_seq=11, ranges=RANGES):
     records = [{keys.txn(key): value for key, value in dict(some).items()} for some in (live, deleted)]
     replicas, tails = ({group: one[part] for group, one in logs.items()} for part in (0, 1))
-    return TransactionPlanner(Coordinators(*records, {0: last_seq}), ranges, replicas, tails).make()
+    return TransactionPlanner(
+        Coordinators({0: ShardRecords(1, *records, last_seq)}), ranges, replicas, tails
+    ).make()
 
 
 @pytest.mark.parametrize("where", ["live", "deleted"])
