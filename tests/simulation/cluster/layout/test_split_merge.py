@@ -78,6 +78,26 @@ def test_partitions_stay_writable_after_a_split():
     assert (answer.error, answer.changed) == (0, False), answer
 
 
+def test_layout_counts_the_undecided_transactions_of_each_segment():
+    cluster = SimRanges(31)
+    cluster.create_topic("t", 6)
+    first, second = (Transactor(cluster, name, "t", PARTITIONS, 2) for name in "xy")
+
+    def counts():
+        cluster.advance(1000)
+        return [one.open for one in layout(cluster, "show", "t").segments if one.first <= 1]
+
+    for transactor in (first, second):
+        list(transactor.begin())
+    for partition in (0, 1):
+        list(first.write(partition, [b"in the parent"]))
+    assert layout(cluster, "split", "t", at=(1,)).changed
+    list(second.write(1, [b"in a child"]))
+    assert counts() == [1, 0, 1]
+    list(first.end(True))
+    assert counts() == [0, 0, 1]
+
+
 def test_ranges_merge_and_split_repeatedly():
     cluster = SimRanges(32)
     cluster.create_topic("t", 6)

@@ -68,7 +68,7 @@ def metadata_is_not_updated() -> Iterator[None]:
 
 
 PLANTED = (
-    Planted(transactions_newer_than_the_coordinator_stay, 1),
+    Planted(transactions_newer_than_the_coordinator_stay, 11),
     Planted(partial_transactions_stay_committed, 1),
     Planted(resolved_transactions_are_not_checked, 1),
     Planted(old_records_count, 0),
