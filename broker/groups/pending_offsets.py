@@ -20,7 +20,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.keys import TxnKey
-from txn.messages import Scope
+from txn.messages import RETRY_MS, Scope
 from txn.participant.participant import Written
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 
@@ -201,7 +201,7 @@ class PendingOffsets:
                 Put(keys.LAST_OUTCOMES, [self._term, self._position]),
                 *map(Delete, map(keys.vote, resolved)),
             ]
-            lsn = self._store.apply(ops).lsn
+            lsn = self._store.apply(ops, lazily=not aborted).lsn
         except StoreFailed as failure:
             self._scheduler.call_soon(done, failure)
             return
@@ -212,12 +212,22 @@ class PendingOffsets:
                     self._forget(key)
             done(error)
 
-        self._store.when_durable(lsn, durable)
+        if aborted:
+            self._store.when_durable(lsn, durable)
+        else:
+            self._scheduler.call_later(RETRY_MS, self._poll, lsn, durable)
 
     def unresolved(self) -> Collection[TxnKey]:
         return self._closed.union(self._by_transaction)
 
     # Internals.
+
+    def _poll(self, lsn: int, done: Written) -> None:
+        """Like `when_durable`, but start no flush, which the next commit might have to wait for."""
+        if self._store.failure is not None or self._store.durable_lsn >= lsn:
+            done(self._store.failure)
+        else:
+            self._scheduler.call_later(RETRY_MS, self._poll, lsn, done)
 
     def _commit(self, key: TxnKey) -> None:
         """Turn a committed transaction's pending offsets into committed ones. Every prefix of the batches is safe."""

@@ -35,15 +35,18 @@ class Scene:
 
     def __init__(self, protocol=2, *, nodes=3, seed=1, timeout_ms=60_000, name="x"):
         self.cluster = cluster = SimRanges(seed, nodes=nodes)
-        cluster.create_topic("t", 2)
+        cluster.create_topic("t", 2, min(3, nodes))
         cluster.whole()
         self.producer = self.new_producer(name, protocol, timeout_ms)
         mine = self.replicas(name)
         self.group = next(
             group
             for group in map("g{}".format, count())
-            if self.node_of(group) != self.node_of(name)
-            and (nodes < 6 or mine.isdisjoint(self.replicas(group)))
+            if nodes == 1
+            or (
+                self.node_of(group) != self.node_of(name)
+                and (nodes < 6 or mine.isdisjoint(self.replicas(group)))
+            )
         )
 
     def new_producer(self, name, protocol=2, timeout_ms=60_000):
@@ -250,6 +253,30 @@ def test_acknowledged_commit_keeps_its_offsets_when_all_nodes_lose_power():
     scene.reboot(scene.cluster.names)
     assert scene.fetch() == 7
     scene.wait_until_clean()
+
+
+@both_protocols
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_consume_transform_produce_takes_one_flush_per_transaction(protocol, nodes):
+    """C4. Each whole transaction is measured, so a flush in an earlier step would count too.
+
+    Its requests take up to ten round trips of 2 ms between nodes.
+    """
+    flush_ms = 40
+    scene = Scene(protocol, nodes=nodes)
+    cluster = scene.cluster
+    cluster.link_delay_ms = lambda: 1
+    took = []
+    for number in range(20):
+        if number == 1:  # the first transaction creates the shards
+            for disk in cluster.disks.values():
+                disk.flush_delay_ms = flush_ms
+        started_ms = cluster.scheduler.monotonic_ms()
+        scene.write(b"a")
+        assert scene.send(number) is OK
+        assert scene.end()
+        took.append(cluster.scheduler.monotonic_ms() - started_ms)
+    assert all(flush_ms <= one <= flush_ms + 20 for one in took[2:]), took
 
 
 def test_deposed_shard_acknowledges_no_offsets():

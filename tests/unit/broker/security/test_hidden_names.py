@@ -11,7 +11,7 @@ NAMES = ("t-seen", "t-secret")
 
 
 def open_transaction(world, name):
-    admin = world.client(node=world.controller)
+    admin = world.client(node=world.coordinator)
     granted = admin.call(ApiKey.INIT_PRODUCER_ID, transactional_id=name, transaction_timeout=60_000)
     admin.ask(
         ApiKey.ADD_PARTITIONS_TO_TXN,
@@ -54,9 +54,12 @@ def test_reports_on_the_cluster_hide_names(operator_world):
     world = operator_world
     aborts = [open_transaction(world, name) for name in NAMES]
 
-    def check(ask):
-        assert "secret" in repr(ask(at_controller(world, "admin")))
-        shown = repr(ask(at_controller(world, "operator")))
+    def at_coordinator(world, user):
+        return world.client(user, node=world.coordinator)
+
+    def check(ask, at=at_controller):
+        assert "secret" in repr(ask(at(world, "admin")))
+        shown = repr(ask(at(world, "operator")))
         assert "t-seen" in shown
         assert "secret" not in shown
 
@@ -66,12 +69,12 @@ def test_reports_on_the_cluster_hide_names(operator_world):
     check(lambda client: client.ask_private(ApiKey.SEALOG_CLUSTER, cluster.Status()))
     check(lambda client: client.ask_private(ApiKey.SEALOG_INSPECT, inspection.DescribeNode()))
     check(lambda client: client.call(ApiKey.DESCRIBE_LOG_DIRS, topics=None))
-    check(transactions)
-    assert transactions(at_controller(world, "operator")).open_count == 1
+    check(transactions, at_coordinator)
+    assert transactions(at_coordinator(world, "operator")).open_count == 1
     for abort in aborts:
         abort()
     world.scheduler.advance(500)
-    check(lambda client: transactions(client).finished)
+    check(lambda client: transactions(client).finished, at_coordinator)
 
 
 def test_hidden_ranges_are_still_counted_under_one_name_on_all_nodes(operator_world):
