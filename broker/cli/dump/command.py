@@ -14,6 +14,7 @@ from broker.cli.dump import metadata_files, segment_files, text_output
 from broker.cli.dump.range_outcomes import RangeOutcomes
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
 from broker.cli.offline.stopped_node import Metadata
+from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.data_directory import has_marker
 from broker.metadata.records import directory
 from broker.replicas.raft.raft_log import CorruptRaftLog
@@ -49,7 +50,7 @@ def dump(
     """Print segment files, sidecars and metadata store files. Exits with 1 if one is damaged.
 
     DIR is a data directory. This also works on the files of a running broker, and on a file that was copied
-    elsewhere.
+    elsewhere. DIR/__coordinator_shards with --records shows the records of transactions and consumer groups.
     """
     wanted = Wanted(partition, from_offset, limit, records)
     damaged = False
@@ -110,7 +111,13 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
         elif magic == frames.FILE_MAGIC or _METADATA_FILE.fullmatch(path.name):
             items = metadata_files.dump_metadata_file(disk, path.name)
         else:
-            items = segment_files.dump_segment(disk, path.name, wanted, _outcomes(path))
+            items = segment_files.dump_segment(
+                disk,
+                path.name,
+                wanted,
+                _outcomes(path),
+                of_shards=wanted.records and _topic(path) == SHARDS_TOPIC,
+            )
     finally:
         file.close()
     for item in items:

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgpack
 
-from broker.cli.dump.segment_files import Item, as_text, problem
+from broker.cli.dump.segment_files import Item, plain, problem
 from broker.security.audit import REDACTED
 from broker.security.records import USERS
 from storage.io.disk import Disk
@@ -77,14 +77,3 @@ def _shown(key: str, value: Any) -> Any:
 
 def _unpack(frame: frames.Frame) -> Any:
     return msgpack.unpackb(frame.payload, strict_map_key=False)
-
-
-def plain(value: Any) -> Any:
-    """Convert a value to types that JSON supports."""
-    if isinstance(value, bytes):
-        return as_text(value)
-    if isinstance(value, dict):
-        return {str(key): plain(one) for key, one in value.items()}
-    if isinstance(value, (list, tuple)):
-        return [plain(one) for one in value]
-    return value

@@ -1,8 +1,8 @@
 """Dumps segment files and sidecars as plain objects, one per line of output.
 
-Every object has a "kind": segment, partition, batch, record, entry, outcomes or problem. Positions and sizes are in
-bytes, and times in milliseconds since the epoch. Damage raises no exception: it is reported as a problem with its
-position.
+Every object has a "kind": segment, partition, batch, record, put, delete, entry, outcomes or problem. Positions and
+sizes are in bytes, and times in milliseconds since the epoch. Damage raises no exception: it is reported as a problem
+with its position.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from broker.cli.dump import raft_entries
+from broker.coordinator import shard_log
 from storage.io.disk import Disk
 from storage.log.sealed import skip_aborted
 from storage.segment.cache import SegmentCache
@@ -48,8 +49,14 @@ def problem(path: str, position: int, reason: str, *, damaged: bool = True) -> I
     return {"kind": "problem", "path": path, "position": position, "reason": reason, "damaged": damaged}
 
 
-def dump_segment(disk: Disk, path: str, wanted: Wanted, outcomes: Outcomes) -> Iterator[Item]:
-    """Yield a segment's header, footer and entries. Raises OSError."""
+def dump_segment(
+    disk: Disk, path: str, wanted: Wanted, outcomes: Outcomes, *, of_shards: bool = False
+) -> Iterator[Item]:
+    """Yield a segment's header, footer and entries. Raises OSError.
+
+    Args:
+        of_shards: The segment holds coordinator shards, whose records are shown as puts and deletes.
+    """
     try:
         segment = Segment.open_path(disk, path, SegmentCache())
     except CorruptLog as error:
@@ -66,7 +73,7 @@ def dump_segment(disk: Disk, path: str, wanted: Wanted, outcomes: Outcomes) -> I
             if wanted.partition is not None and not _may_hold(segment, wanted):
                 return
             yield from _footer(segment, settled, wanted)
-        yield from _entries(segment, settled, wanted, outcomes)
+        yield from _entries(segment, settled, wanted, outcomes, of_shards)
     finally:
         segment.close()
 
@@ -123,7 +130,9 @@ def _footer(segment: Segment, settled: Sidecar | None, wanted: Wanted) -> Iterat
         }
 
 
-def _entries(segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes: Outcomes) -> Iterator[Item]:
+def _entries(
+    segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes: Outcomes, of_shards: bool
+) -> Iterator[Item]:
     sealed = segment.state == "SEALED"
     scanner = Scanner(
         segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end if sealed else segment.file_size
@@ -141,7 +150,7 @@ def _entries(segment: Segment, settled: Sidecar | None, wanted: Wanted, outcomes
             wanted.left -= 1
         yield _batch(entry, _outcome(entry, settled, outcomes), index)
         if wanted.records:
-            yield from _records(segment, entry, wanted)
+            yield from _changes(segment, entry) if of_shards else _records(segment, entry, wanted)
     if sealed:
         if scanner.position != segment.end:
             yield problem(
@@ -223,6 +232,16 @@ def _records(segment: Segment, entry: ScannedEntry, wanted: Wanted) -> Iterator[
         yield problem(segment.path, entry.position, f"its records cannot be decoded: {error.message}")
 
 
+def _changes(segment: Segment, entry: ScannedEntry) -> Iterator[Item]:
+    """Yield what a record of a coordinator shard does to the shard's store. Its offset stands for the lsn."""
+    _, encoded = shard_log.decode(segment.file().pread(entry.size, entry.position + ENTRY_HEADER_BYTES))
+    place = {"position": entry.position, "lsn": entry.header.base_offset}
+    for _, puts, deletes in shard_log.store_batches(encoded):
+        for key, value in zip(puts[::2], puts[1::2], strict=True):
+            yield {"kind": "put", **place, "key": key, "value": plain(value)}
+        yield from ({"kind": "delete", **place, "key": key} for key in deletes)
+
+
 def as_text(data: bytes | None) -> Any:
     """Return UTF-8 data as text and other data as {"base64": ...}, so that JSON can hold it without loss."""
     if data is None:
@@ -231,6 +250,17 @@ def as_text(data: bytes | None) -> Any:
         return data.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(data).decode()}
+
+
+def plain(value: Any) -> Any:
+    """Convert a value to types that JSON supports."""
+    if isinstance(value, bytes):
+        return as_text(value)
+    if isinstance(value, dict):
+        return {str(key): plain(one) for key, one in value.items()}
+    if isinstance(value, (list, tuple)):
+        return [plain(one) for one in value]
+    return value
 
 
 def dump_sidecar(path: str, data: bytes) -> Iterator[Item]:

@@ -115,18 +115,19 @@ def test_topic_without_an_override_uses_the_broker_setting():
 def test_controller_services_apply_changed_settings():
     cluster = SimRanges(3)
     controller = cluster.controller()
+    cluster.move_coordinator("x", controller.node_id)
     own = str(controller.node_id)
     name = "group.max.session.timeout.ms"
     assert alter(cluster, 0, own, (name, SET, "123456"))[0] is ErrorCode.none
     assert alter(cluster, 0, "", ("transaction.max.timeout.ms", SET, "77777"))[0] is ErrorCode.none
     cluster.advance(100)
     assert controller.node.controller.config.group_max_session_timeout_ms == 123456
-    assert controller.node.controller.shard.coordinator._ids.max_timeout_ms == 77777
+    assert cluster.shard_of("x").coordinator._ids.max_timeout_ms == 77777
     # The next controller uses its own per-broker settings.
     cluster.cut_power(controller.node_id)
     after = cluster.controller()
     assert after.node.controller.config.group_max_session_timeout_ms != 123456
-    assert after.node.controller.shard.coordinator._ids.max_timeout_ms == 77777
+    assert cluster.shard_of("x").coordinator._ids.max_timeout_ms == 77777
 
 
 def test_invalid_setting_is_refused_and_not_stored():

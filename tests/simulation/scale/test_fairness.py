@@ -20,6 +20,7 @@ from broker.net.session import Session
 from tests.support.raw.batches import batch
 from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
 from tests.support.sim.node import SimClient
+from tests.support.sim.routing import coordinator_key
 from wire import codec
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import FieldSchema, fields_of, message_class
@@ -117,10 +118,11 @@ def populated(nodes: int, partitions: int = PARTITIONS) -> SimDeployment:
     """A topic with many partitions, a group with an offset in each, and a transaction that spans them."""
     brokers = SimDeployment(nodes)
     brokers.create_topic(TOPIC, partitions)
-    client = brokers.coordinator()
+    client = brokers.coordinator(GROUP)
     offsets: list[Any] = [{"partition_index": index, "committed_offset": 1} for index in range(partitions)]
     offsets[0]["committed_metadata"] = "m" * 4_000
     client.ask(ApiKey.OFFSET_COMMIT, 8, group_id=GROUP, topics=[{"name": TOPIC, "partitions": offsets}])
+    client = brokers.coordinator(TRANSACTION)
     me = client.ask(ApiKey.INIT_PRODUCER_ID, 4, transactional_id=TRANSACTION, transaction_timeout=60_000)
     client.ask(
         ApiKey.ADD_PARTITIONS_TO_TXN,
@@ -235,9 +237,11 @@ ON_THE_LEADER = {
 @pytest.mark.parametrize(("key", "path"), CASES)
 def test_a_long_array_does_not_stall_the_loop(key: int, path: tuple[str, ...], step: int, nodes: int) -> None:
     brokers = populated(nodes) if key in DESTRUCTIVE else shared(nodes)
-    client = brokers.leader(TOPIC) if key in ON_THE_LEADER else brokers.coordinator()
-    version = version_of(key)
+    client, version = brokers.leader(TOPIC), version_of(key)
     request, topic_id = message_class(key, version, "request"), client.session._node.topics.get(TOPIC).id
+    if key not in ON_THE_LEADER:
+        name = coordinator_key(key, filled(request, (), 0, topic_id))
+        client = brokers.controller() if name is None else brokers.coordinator(name)
     if key not in DESTRUCTIVE:  # the first request of an API imports more schemas
         Probe(brokers, client).run(frame(key, version, **filled(request, (), 0, topic_id)))
     probe = Probe(brokers, client)
@@ -249,7 +253,7 @@ def test_a_long_array_does_not_stall_the_loop(key: int, path: tuple[str, ...], s
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_a_group_that_is_named_200_times_is_listed_once(nodes: int) -> None:
     brokers = populated(nodes, 1_000)
-    probe = Probe(brokers, brokers.coordinator())
+    probe = Probe(brokers, brokers.coordinator(GROUP))
     (response,) = probe.run(frame(ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": GROUP, "topics": None}] * 200))
     (group,) = codec.decode_response(ApiKey.OFFSET_FETCH, 8, response)[1].groups
     assert [one.partition_index for one in group.topics[0].partitions] == list(range(1_000))
@@ -276,7 +280,7 @@ def test_a_batch_of_90_000_records_is_validated_and_searched_off_the_loop(nodes:
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_pipelined_small_requests_share_the_budget(nodes: int) -> None:
     brokers = shared(nodes)
-    probe = Probe(brokers, brokers.coordinator())
+    probe = Probe(brokers, brokers.controller())
     probe.run(frame(ApiKey.METADATA, 12, topics=None) * 20, 20)
     assert probe.largest_iteration <= MAX_CALLS < probe.total_calls
 
@@ -285,7 +289,9 @@ def test_a_large_request_is_forwarded_without_stalling() -> None:
     brokers = shared(3)
     node = next(node for node in brokers.world.members if node != brokers.world.controller().node_id)
     probe = Probe(brokers, brokers.world.client(node))
-    probe.run(frame(ApiKey.DESCRIBE_GROUPS, 5, groups=[GROUP] * 20_000))
+    probe.run(
+        frame(ApiKey.DESCRIBE_CONFIGS, 4, resources=[{"resource_type": 2, "resource_name": TOPIC}] * 20_000)
+    )
     assert probe.largest_iteration <= MAX_CALLS
 
 
@@ -313,7 +319,7 @@ def test_small_requests_that_decompress_to_much_take_many_iterations() -> None:
 
 def test_creating_many_topics_does_not_stall_the_loop() -> None:
     brokers = SimDeployment(1)
-    probe = Probe(brokers, brokers.coordinator())
+    probe = Probe(brokers, brokers.controller())
     topics = [{"name": f"t{number}", "num_partitions": 1, "replication_factor": 1} for number in range(200)]
     probe.run(frame(ApiKey.CREATE_TOPICS, 7, topics=topics, timeout=30_000))
     assert probe.largest_iteration <= MAX_CALLS < probe.total_calls
@@ -324,7 +330,7 @@ def test_a_fetch_that_pauses_does_not_miss_a_write() -> None:
     brokers = SimDeployment(1)
     brokers.create_topic(TOPIC, 3_000)
     brokers.world.disk.flush_delay_ms = 0
-    reader, writer = brokers.coordinator(), brokers.coordinator()
+    reader, writer = brokers.controller(), brokers.controller()
     others = [{"partition": index, "partition_max_bytes": 1 << 20} for index in range(1, 3_000)]
     data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": batch([b"v"])}]}]
     for offset in range(5):

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, write_more
+from tests.simulation.cluster.harness.sim_ranges import (
+    Operator,
+    SimRanges,
+    Writer,
+    led_shards,
+    shard_ranges,
+    write_more,
+)
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge
 from tests.support.campaigns import campaign_size
+from tests.support.sim.routing import key_in_shard
 from wire.errors import ErrorCode
 
 SEEDS = range(campaign_size("SEALOG_GROWTH_SEEDS", 1, soak=12))
@@ -29,10 +37,12 @@ def set_factor(cluster, factor, topic="t"):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_one_node_becomes_three_and_no_transaction_fails(seed):
+def test_one_node_becomes_three_that_all_coordinate_and_no_transaction_fails(seed):
     cluster = SimRanges(seed, nodes=1)
     cluster.create_topic("t", 6, factor=-1)
-    transactors = [Transactor(cluster, f"x{number}", "t", PARTITIONS, 1 + number % 2) for number in range(4)]
+    transactors = [
+        Transactor(cluster, key_in_shard(9 * number), "t", PARTITIONS, 1 + number % 2) for number in range(4)
+    ]
     under_way = {one: one.steps() for one in transactors}
     operator = Operator(cluster)
 
@@ -59,7 +69,10 @@ def test_one_node_becomes_three_and_no_transaction_fails(seed):
         transact_until(lambda: not operator.wanted)
     assert set_factor(cluster, 3) is ErrorCode.none
     transact_until(lambda: replica_counts(cluster) == {3})
+    transact_until(lambda: led_shards(cluster) == {0: 12, 1: 12, 2: 12})
+    assert [len(one.replicas) for one in shard_ranges(cluster)] == [3, 3, 3]
     commit_more()
+    assert {cluster.coordinator_of(one.name).node_id for one in transactors} == {0, 1, 2}
     cluster.cut_power(0)
     commit_more()
     cluster.start(0)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import random
 from collections.abc import Mapping
 from typing import Any
 
+from broker.metadata.shards import shard_of
 from wire.apis import ApiKey
 
 _KEY_FIELDS = (
@@ -34,6 +36,11 @@ def coordinator_key(api_key: int, fields: Mapping[str, Any]) -> str | None:
         if found:
             return found[0] if isinstance(found[0], str) else coordinator_key(api_key, found[0])
     return None
+
+
+def key_in_shard(shard: int, shards: int = 36) -> str:
+    """Return a transactional id or group id that belongs to `shard`."""
+    return next(key for key in map("k{}".format, itertools.count()) if shard_of(key, shards) == shard)
 
 
 def shard_settings(seed: int) -> dict[str, int]:

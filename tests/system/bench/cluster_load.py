@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 from unittest.mock import patch
@@ -17,7 +17,7 @@ from raftish.core.config import Config
 from tests.simulation.actors.actor import produce_fields
 from tests.simulation.cluster.harness import sim_ranges
 from tests.support.peer_messages import peer_message
-from tests.support.sim.node import batch
+from tests.support.sim.node import SimClient, batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -29,31 +29,41 @@ VALUE = bytes(1024)
 class ClusterLoad:
     """Transactions v2 with one Produce request per leader, as the Java client sends them.
 
+    Args:
+        producers: The partitions that each producer writes to.
+
     Attributes:
         messages: The messages between nodes, by type.
     """
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        nodes: int = 3,
+        partitions: int = PARTITIONS,
+        producers: Sequence[Sequence[int]] = (range(PARTITIONS),) * PRODUCERS,
+    ) -> None:
         self.messages: Counter[str] = Counter()
         self.committed = 0
         self._random = random.Random(1)
         with patch.object(sim_ranges, "RAFT", Config()):
-            cluster = self._cluster = sim_ranges.SimRanges(1, segment_bytes=1 << 30)
+            cluster = self._cluster = sim_ranges.SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
         cluster.link_delay_ms = lambda: 1
-        cluster.create_topic("t", PARTITIONS)
+        cluster.run_until(lambda: cluster.serving_shards() is not None)
+        cluster.create_topic("t", partitions)
         cluster.whole()
         cluster.advance(1 - cluster.scheduler._now_ms % 1)
-        self._led: dict[int, list[int]] = {}
-        for partition in range(PARTITIONS):
-            self._led.setdefault(cluster.leader("t", partition)[0], []).append(partition)
+        self._leaders = [cluster.leader("t", partition)[0] for partition in range(partitions)]
         self._producers: dict[Iterator[Callable[[], bool]], Callable[[], bool]] = {
-            self._produce(f"x{number}"): lambda: True for number in range(PRODUCERS)
+            self._produce(f"x{number}", wanted): lambda: True for number, wanted in enumerate(producers)
         }
-        for _ in range(2 * PRODUCERS):
+        for _ in range(2 * len(producers)):
             self.transact()
         cluster.lost = self._count
         for member in cluster.members.values():
             member.received_beats = partial(self._count_datagram, member.received_beats)
+
+    def connect(self, node: int) -> SimClient:
+        return self._cluster.client(node)
 
     def transact(self) -> None:
         """Run until one more transaction has committed."""
@@ -65,11 +75,14 @@ class ClusterLoad:
             if self.committed < goal:
                 self._cluster.advance(1)
 
-    def _produce(self, name: str) -> Iterator[Callable[[], bool]]:
+    def _produce(self, name: str, wanted: Sequence[int]) -> Iterator[Callable[[], bool]]:
         """Yield the condition that the producer waits for, again and again."""
         cluster = self._cluster
-        coordinator = cluster.client(cluster.controller().node_id)
-        leaders = {cluster.client(node): partitions for node, partitions in self._led.items()}
+        coordinator = self.connect(cluster.members[0].view.coordinator(name))
+        led: dict[int, list[int]] = {}
+        for partition in wanted:
+            led.setdefault(self._leaders[partition], []).append(partition)
+        leaders = {self.connect(node): partitions for node, partitions in led.items()}
         number = coordinator.send(
             ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=60_000
         )

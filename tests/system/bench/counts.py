@@ -31,6 +31,8 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 TIMES = 100
 WARM_UP = 10
 VALUE = bytes(1024)
+OTHER = "x#other"
+"""A second transactional id in the shard of the first."""
 _BROKER = tuple(f"{ROOT / name}/" for name in ("broker", "raftish", "storage", "txn"))
 _TESTS = f"{ROOT / 'tests'}/"
 
@@ -51,7 +53,7 @@ class Client:
             cluster = self.world = SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
             cluster.create_topic("t", partitions)
             cluster.whole()
-            self.coordinator = cluster.client(cluster.controller().node_id)
+            self.coordinator = cluster.client(cluster.coordinator_of("x").node_id)
             self.leaders = {cluster.client(cluster.leader("t", at)[0]): [at] for at in range(partitions)}
         self.me = self._init("x")
 
@@ -74,9 +76,9 @@ class Client:
 
     def leave_open(self) -> Operation:
         """Open another producer's transaction on all partitions, and return a function that commits it."""
-        other = self._init("other")
-        self._begin("other", other)
-        return partial(self._commit, "other", other)
+        other = self._init(OTHER)
+        self._begin(OTHER, other)
+        return partial(self._commit, OTHER, other)
 
     def produce(self, data: bytes = batch(VALUE), name: str | None = None) -> None:
         for leader, partitions in self.leaders.items():
@@ -112,12 +114,16 @@ OPERATIONS: dict[str, Callable[[], Operation]] = {
 
 
 def count(
-    operation: Operation, times: int = TIMES, lines: Callable[[str], Container[int]] | None = None
+    operation: Operation,
+    times: int = TIMES,
+    lines: Callable[[str], Container[int]] | None = None,
+    on_instruction: Callable[[], None] | None = None,
 ) -> Counter[CodeType]:
     """Count instructions by function over `times` operations, background work included, after a warm-up.
 
     Args:
         lines: Returns the line numbers to count in a source file. By default, all lines count.
+        on_instruction: Called for each instruction that is counted.
     """
     for _ in range(WARM_UP):
         operation()
@@ -142,6 +148,8 @@ def count(
         def step(frame: FrameType, event: str, _: object) -> Any:
             if event == "opcode" and (counted is None or frame.f_lineno in counted):
                 executed[key] += 1
+                if on_instruction is not None:
+                    on_instruction()
             return frame.f_trace
 
         codes[key] = code

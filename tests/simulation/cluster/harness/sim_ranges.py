@@ -394,6 +394,19 @@ class SimRanges:
         self.run_until(same)
 
 
+def shard_ranges(cluster):
+    """Return the records of the current ranges of the coordinator shards, as the controller has them."""
+    topics = cluster.controller().topics
+    return [topics.ranges[group] for group in dict.fromkeys(topics.shard_groups)]
+
+
+def led_shards(cluster):
+    """Return how many coordinator shards each running node leads."""
+    return {
+        node: sum(map(one.shards.leads, range(one.view.shard_count))) for node, one in cluster.members.items()
+    }
+
+
 def topic_ranges(member):
     """Return a node's range records by Raft group, without those of the coordinator shards."""
     return {group: one for group, one in member.topics.ranges.items() if not one.holds_shards}

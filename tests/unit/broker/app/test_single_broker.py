@@ -52,7 +52,7 @@ def test_a_power_cut_counts_as_a_loss_after_a_start_that_was_killed() -> None:
 @pytest.mark.parametrize("flush_delay_ms", [0.1, 30])
 def test_new_partitions_can_be_used_as_soon_as_the_response_arrives(flush_delay_ms: float) -> None:
     deployment = SimDeployment(1, flush_delay_ms=flush_delay_ms)
-    client = deployment.coordinator()
+    client = deployment.controller()
 
     def end_offset(index: int) -> tuple[ErrorCode, int]:
         topics = [{"name": "t", "partitions": [{"partition_index": index, "timestamp": -1}]}]

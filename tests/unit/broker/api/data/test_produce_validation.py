@@ -134,7 +134,7 @@ def test_a_fenced_producer_gets_the_same_error_for_a_batch_validated_in_a_worker
     brokers: SimDeployment,
 ) -> None:
     brokers.create_topic("t")
-    coordinator = brokers.coordinator()
+    coordinator = brokers.coordinator("id")
     fenced, _ = (
         coordinator.ask(ApiKey.INIT_PRODUCER_ID, 4, transactional_id="id", transaction_timeout=60_000)
         for _ in range(2)
@@ -191,7 +191,7 @@ def test_a_raised_size_limit_applies_to_an_existing_topic(
         return produced(brokers.response(client, send_produce(client, "t", batch([value])))).error_code
 
     assert produce() is ErrorCode.message_too_large
-    assert change(brokers.coordinator(), kind, name, [(setting, SET, "3000000")])[0] is ErrorCode.none
+    assert change(brokers.controller(), kind, name, [(setting, SET, "3000000")])[0] is ErrorCode.none
     brokers.scheduler.advance(300)
     assert produce() is ErrorCode.none
     assert values(brokers, "t") == [value]

@@ -19,7 +19,7 @@ class Transaction:
     """One transaction with one record in topic `t`."""
 
     def __init__(self, brokers: SimDeployment, leader: SimClient, name: str, timestamp_ms: int) -> None:
-        self._coordinator = brokers.coordinator()
+        self._coordinator = brokers.coordinator(name)
         me = self._coordinator.ask(
             ApiKey.INIT_PRODUCER_ID, 4, transactional_id=name, transaction_timeout=60_000
         )
@@ -125,7 +125,7 @@ def test_a_pipelined_fetch_sees_the_write_and_the_deletion_before_it(brokers: Si
 
 
 def test_pipelined_admin_and_offset_requests_take_effect_in_order(brokers: SimDeployment) -> None:
-    client = brokers.coordinator()
+    client = brokers.coordinator("g")
     topic = {"name": "t", "num_partitions": 1, "replication_factor": -1}
     client.send(ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=30_000)
     offsets: list[Any] = [{"name": "t", "partitions": [{"partition_index": 0, "committed_offset": 5}]}]
