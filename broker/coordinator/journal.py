@@ -46,6 +46,7 @@ class ShardJournal:
 
     Attributes:
         log_start: Written into every record; see `ShardMarks`.
+        appended_bytes: The size of all records that this journal has appended.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class ShardJournal:
         on_broken: Callable[[], None],
     ) -> None:
         self.log_start = log_start
+        self.appended_bytes = 0
         self.failure: StoreFailed | None = None
         self.closed = False
         self.unpublished = UncommittedBatches()
@@ -157,6 +159,7 @@ class ShardJournal:
         self._uncommitted.append((self._lsn, position))
         self._appended_lsn = self._lsn
         self._end_offset += 1
+        self.appended_bytes += len(data)
         self._payloads = []
         self._payload_bytes = 0
         return True

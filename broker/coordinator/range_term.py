@@ -95,7 +95,7 @@ class RangeTerm:
         self._queued = Signal()
         self._tasks = TermTasks(scheduler)
         self._tasks.release()
-        self.trimmer = Trimmer(self._tasks, replica, self.stores.values)
+        self.trimmer = Trimmer(self._tasks, self.stores.values)
         self._tasks.call_soon(lambda: self._tasks.spawn(self._run()))
 
     @property

@@ -20,6 +20,8 @@ from wire.records.encoding import write_varint
 
 READ_BYTES: Final = 64 << 10
 """One step of a load replays about this much."""
+MAX_OVERHEAD_BYTES: Final = BATCH_HEADER_SIZE + 31
+"""What `encode` adds to the store batches."""
 
 _KEY: Final = struct.Struct(">4sqq")
 _BEFORE_KEY: Final = bytes([0, 0, 0, 32])

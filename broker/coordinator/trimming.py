@@ -18,7 +18,6 @@ from broker.coordinator.journal import ShardJournal
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.tasks import sleep
-from storage.log.replicated.replica import RangeReplica
 from txn.store import StoreFailed
 from txn.store.core.state import State
 from wire.errors import KafkaError
@@ -28,8 +27,6 @@ log = logging.getLogger("sealog")
 STEP_RECORDS: Final = 100
 STEP_BYTES: Final = 64 << 10
 PAUSE_MS: Final = 2
-RECORD_OVERHEAD_BYTES: Final = 200
-"""More than the headers of a record take. Otherwise a copy of many small shards would make the next one due."""
 GROWTH: Final = 2
 """The records are copied again when the log has grown to this many times the size of the last copy."""
 
@@ -46,24 +43,24 @@ class Trimmer:
         stores: Returns the loaded shards. Idle ones are copied too, because any record keeps its whole segment.
     """
 
-    def __init__(
-        self, tasks: TermTasks, replica: RangeReplica, stores: Callable[[], Iterable[LoadedStore]]
-    ) -> None:
+    def __init__(self, tasks: TermTasks, stores: Callable[[], Iterable[LoadedStore]]) -> None:
         self._tasks = tasks
-        self._replica = replica
         self._stores = stores
         self._is_running = False
         self._due_at = 0
-        """The range's `appended_lsn` from which a copy pays."""
+        """The value of `_appended_bytes` from which a copy pays."""
 
     def sealed(self) -> None:
         """Start a copy if it pays, now that a segment has been sealed."""
-        if not self._is_running and self._replica.appended_lsn >= self._due_at:
+        if not self._is_running and self._appended_bytes() >= self._due_at:
             self._is_running = True
             self._tasks.spawn(self._copy_all())
 
+    def _appended_bytes(self) -> int:
+        return sum(store.journal.appended_bytes for store in self._stores())
+
     async def _copy_all(self) -> None:
-        began_at, copied_bytes = self._replica.appended_lsn, 0
+        began_at, copied_bytes = self._appended_bytes(), 0
         for store in list(self._stores()):
             copied_bytes += await self._copy(store)
         self._due_at = began_at + GROWTH * copied_bytes
@@ -81,7 +78,7 @@ class Trimmer:
             except StoreFailed:
                 continue  # until the range takes writes again, or the term ends
             payload, after = next_step(store.state, after)
-            copied_bytes += len(payload) + RECORD_OVERHEAD_BYTES
+            copied_bytes += len(payload) + shard_log.MAX_OVERHEAD_BYTES
             store.journal.rewrite(payload, log_start=log_start if after is None else None)
             if after is None:
                 return copied_bytes
