@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from itertools import islice
 
 import pytest
 
@@ -23,7 +23,7 @@ class Scene:
         cluster = self.cluster = SimRanges(3, flush_linger_ms=100)
         cluster.create_topic("t", len(PARTITIONS))
         cluster.whole()
-        self.controller = cluster.controller().node_id
+        cluster.shard_of("g")  # The first use of a shard waits for a flush.
         self.leaders = {partition: cluster.leader("t", partition)[0] for partition in PARTITIONS}
         assert set(self.leaders.values()) == set(cluster.names)
         cluster.link_delay_ms = lambda: ROUND_TRIP_MS / 2
@@ -36,11 +36,11 @@ class Scene:
     def timed(self, steps):
         scheduler = self.cluster.scheduler
         began_ms = scheduler._now_ms
-        with patch.object(self.producer, "any_node", return_value=self.controller):
-            list(steps)
+        list(steps)
         return scheduler._now_ms - began_ms
 
     def commit_offsets(self):
+        """Yield after each request."""
         producer = self.producer
         whose = {
             "transactional_id": producer.name,
@@ -50,6 +50,7 @@ class Scene:
         }
         if producer.protocol == 1:
             assert producer.ask(ApiKey.ADD_OFFSETS_TO_TXN, 3, **whose).error_code is ErrorCode.none
+            yield
         partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
         answer = producer.ask(
             ApiKey.TXN_OFFSET_COMMIT,
@@ -71,7 +72,8 @@ class Scene:
             producer.count += 1
             wrote[partition].append(b"%d" % producer.count)
             steps.append(self.timed(producer.write(partition, wrote[partition][-1:])))
-        steps.append(self.timed(self.commit_offsets()))
+        requests = self.commit_offsets()
+        steps += [self.timed(islice(requests, 1)) for _ in range(2)]
         commit_ms = self.timed(producer.end(True))
         producer.committed.append(wrote)
         return steps, commit_ms

@@ -7,16 +7,15 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.replicas.raft.metadata_group import METADATA_GROUP
-from raftish.core.messages import AppendRequest, AppendResponse, TimeoutNow, VoteRequest
+from raftish.core.messages import AppendResponse, TimeoutNow, VoteRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
     Transactor,
+    coordinated_elsewhere,
     headers,
     judge,
-    led_elsewhere,
 )
 from tests.simulation.cluster.mutants.txn_mutants import (
     answers_queries_without_a_barrier,
@@ -30,7 +29,7 @@ from wire.errors import ErrorCode
 
 
 class Scene:
-    """A producer that has committed, and a partition, `place`, whose leader is not the controller."""
+    """A producer that has committed, and a partition, `place`, whose leader is not the coordinator."""
 
     def __init__(self, protocol=1):
         cluster = self.cluster = SimRanges(21)
@@ -39,10 +38,11 @@ class Scene:
         self.commit(dict.fromkeys(PARTITIONS, b"first"))
         cluster.run_until(lambda: not headers(cluster))
         cluster.advance(200)
-        self.controller, self.place, self.leader = led_elsewhere(cluster)
-        (self.third,) = set(cluster.names) - {self.controller, self.leader}
+        self.coordinator, self.place, self.leader = coordinated_elsewhere(cluster, "x")
+        self.shard_group = cluster.shard_group("x")
+        (self.third,) = set(cluster.names) - {self.coordinator, self.leader}
         self.group = cluster.members[self.leader].topics.get("t").group_of(self.place)
-        self.beside = next(p for p in PARTITIONS if cluster.leader("t", p)[0] == self.controller)
+        self.beside = next(p for p in PARTITIONS if cluster.leader("t", p)[0] == self.coordinator)
 
     def add(self, *places):
         if self.producer.producer_id < 0:
@@ -80,9 +80,6 @@ class Scene:
             producer_epoch=producer.epoch,
             committed=True,
         )
-
-    def lose_appends(self, node, group):
-        self.cluster.lost = lambda *sent: sent[:2] == (node, group) and isinstance(sent[2], AppendRequest)
 
     @contextlib.contextmanager
     def unaware(self, node, group):
@@ -135,7 +132,7 @@ class Scene:
             node,
             ApiKey.OFFSET_COMMIT,
             8,
-            group_id="g",
+            group_id="x",
             generation_id_or_member_epoch=-1,
             member_id="",
             topics=({"name": "t", "partitions": (partition,)},),
@@ -159,7 +156,7 @@ def test_write_verified_during_a_coordinator_transfer_is_part_of_the_commit(prot
     cluster, producer = scene.cluster, scene.producer
     scene.write({scene.beside: b"second"})
     scene.add(scene.place)
-    old = cluster.members[scene.controller]
+    old = cluster.members[scene.coordinator]
     received, unread = old.received, []
 
     def busy(group, message):
@@ -172,14 +169,14 @@ def test_write_verified_during_a_coordinator_transfer_is_part_of_the_commit(prot
     version, fields = producer.to_write(scene.place, [b"second"], producer.take(scene.place, [b"second"]))
     with patch.object(old, "received", busy), patch.object(old, "received_beats"):
         number = client.send(ApiKey.PRODUCE, version, **fields)
-        old.leaderships.transfer_leadership(METADATA_GROUP, scene.third)
+        old.leaderships.transfer_leadership(scene.shard_group, scene.third)
         cluster.run_until(lambda: len(unread) == 2)
         cluster.advance(10)
     for group, message in sorted(unread, key=lambda one: is_question(one[1])):
         received(group, message)
     cluster.run_until(lambda: number in client.answers)
     scene.end({scene.beside: b"second", scene.place: b"second"}, commit=True)
-    ((_, record),) = cluster.controller().metadata.view.scan(keys.TXNS)
+    ((_, record),) = cluster.shard_of("x").store.scan(keys.TXNS)
     topic = cluster.controller().topics.get("t")
     assert {one[0] for one in record.value["joined"]} == {topic.group_of(scene.beside), scene.group}
     # A leader that missed the commit would attribute the next transaction's batches to this one.
@@ -202,22 +199,22 @@ def test_deposed_leader_rejects_writes_after_the_transaction_ended_at_its_succes
 
 def offset_fetch_after_a_late_timeout_now():
     scene = Scene()
-    scene.commit_offset(scene.controller, 10)
-    successor = scene.deliver_timeout_now_late(scene.controller, METADATA_GROUP)
+    scene.commit_offset(scene.coordinator, 10)
+    successor = scene.deliver_timeout_now_late(scene.coordinator, scene.shard_group)
     scene.commit_offset(successor, 20)
     topics = ({"name": "t", "partition_indexes": (0,)},)
-    answer = scene.cluster.ask(scene.controller, ApiKey.OFFSET_FETCH, 7, group_id="g", topics=topics)
+    answer = scene.cluster.ask(scene.coordinator, ApiKey.OFFSET_FETCH, 7, group_id="x", topics=topics)
     assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
 
 
 def commit_after_a_late_timeout_now():
-    """The old controller would take this EndTxn for a retry of the last commit that it knows."""
+    """The old coordinator would take this EndTxn for a retry of the last commit that it knows."""
     scene = Scene()
-    successor = scene.deliver_timeout_now_late(scene.controller, METADATA_GROUP)
-    with patch.object(scene.producer, "any_node", return_value=successor):
+    successor = scene.deliver_timeout_now_late(scene.coordinator, scene.shard_group)
+    with patch.object(scene.cluster, "coordinator", return_value=successor):
         scene.add(scene.place)
     assert scene.producer.produce(scene.place, [b"open"], node=scene.leader) is ErrorCode.none
-    answer = scene.commit_at(scene.controller)
+    answer = scene.commit_at(scene.coordinator)
     assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
     scene.cluster.heal()
     scene.end({scene.place: b"open"}, commit=True)
@@ -246,14 +243,14 @@ def fetch_beyond_the_end_of_a_deposed_leader():
 
 def commit_at_a_deposed_coordinator_with_a_frozen_clock():
     scene = Scene()
-    host = scene.cluster.members[scene.controller].host
+    host = scene.cluster.members[scene.coordinator].host
     with (
         patch.object(host, "now_ms", return_value=host.now_ms()),
-        scene.unaware(scene.controller, METADATA_GROUP) as successor,
+        scene.unaware(scene.coordinator, scene.shard_group) as successor,
     ):
-        with patch.object(scene.producer, "any_node", return_value=successor):
+        with patch.object(scene.cluster, "coordinator", return_value=successor):
             scene.write({scene.place: b"open"})
-        answer = scene.commit_at(scene.controller)
+        answer = scene.commit_at(scene.coordinator)
     assert answer is None or answer.error_code is not ErrorCode.none, "the old leader answered"
     scene.end({scene.place: b"open"}, commit=True)
     scene.judge()
@@ -279,13 +276,13 @@ def test_deposed_coordinator_does_not_abort_a_transaction_of_its_successor():
     def scenario():
         scene = Scene(2)
         cluster = scene.cluster
-        old = cluster.members[scene.controller].node.controller.shard.coordinator
-        with scene.unaware(scene.controller, METADATA_GROUP):
+        old = cluster.shard_of("x")
+        with scene.unaware(scene.coordinator, scene.shard_group):
             scene.write({scene.place: b"open"})
             participant = cluster.members[scene.leader].transactions.participants.get(scene.group)
             (writer,) = participant.writers.values()
-            query = Query(0, scene.group, participant.scope.term, 0, [writer.key])
-            old.receive(query, lambda status: participant.receive(status, None))
+            query = Query(old.number, scene.group, participant.scope.term, 0, [writer.key])
+            old.coordinator.receive(query, lambda status: participant.receive(status, None))
             cluster.advance(50)
         scene.end({scene.place: b"open"}, commit=True)
         scene.judge()

@@ -7,6 +7,7 @@ from unittest.mock import DEFAULT, Mock, patch
 import pytest
 
 from broker.api.data import produce
+from broker.metadata.records import directory
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, TimeoutNow
 from raftish.core.raft import NotNow
@@ -20,8 +21,8 @@ from tests.simulation.cluster.harness.sim_transactors import (
     add_up,
     all_seen,
     check,
+    coordinated_elsewhere,
     headers,
-    led_elsewhere,
     live_through_single_failures,
 )
 from tests.simulation.cluster.mutants import txn_mutants
@@ -39,7 +40,7 @@ NEVER_MS = 1e9
 
 
 class Scene:
-    """Three nodes and a producer. `place` is a partition whose `leader` is not the `controller`."""
+    """Three nodes and a producer. `place` is a partition whose `leader` is not the `coordinator`."""
 
     def __init__(self, protocol, seed=40):
         cluster = self.cluster = SimRanges(seed)
@@ -47,8 +48,9 @@ class Scene:
         self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
         self.producer.run(True)
         cluster.advance(300)
-        self.controller, self.place, self.leader = led_elsewhere(cluster)
-        (self.third,) = set(cluster.names) - {self.controller, self.leader}
+        self.coordinator, self.place, self.leader = coordinated_elsewhere(cluster, "x")
+        self.shard_group = cluster.shard_group("x")
+        (self.third,) = set(cluster.names) - {self.coordinator, self.leader}
         self.group = cluster.members[self.leader].topics.get("t").group_of(self.place)
         self.wrote = {}
 
@@ -65,18 +67,18 @@ class Scene:
             node for node, member in self.cluster.members.items() if member.host.groups[group].raft.is_leader
         ]
 
-    def stall_flushes(self, directory):
-        """From now on, no flush of a file below `directory` completes on any node."""
+    def stall_flushes(self, prefix):
+        """From now on, no flush of a file below `prefix` completes on any node."""
         for disk in self.cluster.disks.values():
-            disk.flush_delay_ms = lambda path: NEVER_MS if path.startswith(directory) else 1.0
+            disk.flush_delay_ms = lambda path: NEVER_MS if path.startswith(prefix) else 1.0
 
     def stall_coordinator_flushes(self):
-        self.stall_flushes("raft/metadata")
+        self.stall_flushes(directory(self.shard_group))
 
     def write_to_two_page_caches(self, places=PARTITIONS):
-        """Write to these partitions. The controller's replica of `place` gets nothing, and no replica flushes it."""
+        """Write to these partitions. The coordinator's replica of `place` gets nothing, and no replica flushes it."""
         self.cluster.lost = lambda node, number, message: (
-            number == self.group and isinstance(message, AppendRequest) and message.target == self.controller
+            number == self.group and isinstance(message, AppendRequest) and message.target == self.coordinator
         )
         self.stall_flushes(self.cluster.members[self.leader].topics.replica_of(self.group).directory)
         self.write(places)
@@ -92,20 +94,17 @@ class Scene:
         cluster.lost = nothing_is_lost
         cluster.heal()
 
-    def lose_metadata(self, undo=()):
-        """Move the controller to the third node, with a loss that takes the records in `undo`.
+    def lose_records(self, undo=()):
+        """Move the coordinator to the third node, with a loss that takes the records in `undo`.
 
         A real loss needs two power cuts, which would also end the leadership of the ranges.
         """
         cluster = self.cluster
-        cluster.members[self.controller].node.controller.store.apply([Delete(key) for key in undo])
-        cluster.lost = lambda node, number, message: (
-            number == METADATA_GROUP and isinstance(message, AppendRequest) and message.target == self.leader
-        )
+        cluster.shard_of("x").store.apply([Delete(key) for key in undo])
+        cluster.advance(10)
         with patch.object(*fault_point("raft.loss-term-of-election"), lambda raft: raft.term):
-            cluster.members[self.controller].leaderships.transfer_leadership(METADATA_GROUP, self.third)
-            cluster.run_until(lambda: cluster.members[self.third].node.controller is not None)
-        self.controller, self.third = self.third, self.controller
+            cluster.move_coordinator("x", self.third)
+        self.coordinator, self.third = self.third, self.coordinator
 
     def commit(self, *more):
         """Write to `more` partitions and commit. Check the result against the readers, and return the error code."""
@@ -127,7 +126,7 @@ class Scene:
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
-@pytest.mark.parametrize("victim", ["controller", "leader", "third"])
+@pytest.mark.parametrize("victim", ["coordinator", "leader", "third"])
 @pytest.mark.parametrize("restarts", [False, True])
 def test_open_transaction_survives_the_power_cut_of_any_one_node(protocol, victim, restarts):
     scene = Scene(protocol)
@@ -145,11 +144,11 @@ def test_offsets_of_an_open_transaction_survive_the_power_cut_of_the_coordinator
     cluster, producer = scene.cluster, scene.producer
     partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
     answer = cluster.ask(
-        scene.controller,
+        scene.coordinator,
         ApiKey.TXN_OFFSET_COMMIT,
         5,
         transactional_id=producer.name,
-        group_id="g",
+        group_id="x",
         producer_id=producer.producer_id,
         producer_epoch=producer.epoch,
         generation_id=-1,
@@ -157,10 +156,12 @@ def test_offsets_of_an_open_transaction_survive_the_power_cut_of_the_coordinator
         topics=({"name": "t", "partitions": partitions},),
     )
     assert answer.topics[0].partitions[0].error_code is ErrorCode.none
-    scene.reboot(scene.controller)
+    scene.reboot(scene.coordinator)
     assert scene.commit(scene.place) is ErrorCode.none
     topics = ({"name": "t", "partition_indexes": (0,)},)
-    answer = cluster.ask(cluster.controller().node_id, ApiKey.OFFSET_FETCH, 7, group_id="g", topics=topics)
+    answer = cluster.ask(
+        cluster.coordinator_of("x").node_id, ApiKey.OFFSET_FETCH, 7, group_id="x", topics=topics
+    )
     assert answer.topics[0].partitions[0].committed_offset == 7
 
 
@@ -177,14 +178,16 @@ def test_open_transaction_survives_transfers_of_every_leadership():
     assert scene.commit() is ErrorCode.none
 
 
-@pytest.mark.parametrize("of_metadata", [False, True], ids=["range", "metadata"])
-def test_leader_resumes_when_timeout_now_is_lost(of_metadata):
+@pytest.mark.parametrize("of", ["range", "shard", "metadata"])
+def test_leader_resumes_when_timeout_now_is_lost(of):
     scene = Scene(2)
     cluster, over = scene.cluster, []
     scene.write()
-    group, source = (METADATA_GROUP, scene.controller) if of_metadata else (scene.group, scene.leader)
+    group = {"range": scene.group, "shard": scene.shard_group, "metadata": METADATA_GROUP}[of]
+    (source,) = scene.leaders(group)
+    target = next(node for node in cluster.names if node != source)
     cluster.lost = lambda node, number, message: isinstance(message, TimeoutNow)
-    cluster.members[source].leaderships.transfer_leadership(group, scene.third, lambda: over.append(True))
+    cluster.members[source].leaderships.transfer_leadership(group, target, lambda: over.append(True))
     cluster.run_until(lambda: over)
     assert scene.leaders(group) == [source]
     assert scene.commit(*PARTITIONS) is ErrorCode.none
@@ -225,7 +228,7 @@ def test_write_waits_until_the_coordinator_has_replicated_its_partition():
     def scenario():
         scene = Scene(2)
         scene.cluster.lost = lambda node, number, message: (
-            number == METADATA_GROUP and isinstance(message, AppendRequest)
+            number == scene.shard_group and isinstance(message, AppendRequest)
         )
         return scene.producer.produce(scene.place, [b"unrecorded"], node=scene.leader)
 
@@ -234,7 +237,7 @@ def test_write_waits_until_the_coordinator_has_replicated_its_partition():
         assert scenario() is ErrorCode.none
 
 
-def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
+def test_surviving_leader_does_not_mix_up_transactions_after_a_loss_in_the_shard():
     """Under transactions v1 the next transaction would have the same epoch as the one whose record was lost."""
 
     def scenario():
@@ -242,7 +245,7 @@ def test_surviving_leader_does_not_mix_up_transactions_after_a_metadata_loss():
         producer = scene.producer
         scene.cluster.run_until(lambda: not headers(scene.cluster))
         scene.write([scene.place])
-        scene.lose_metadata(undo=headers(scene.cluster))
+        scene.lose_records(undo=headers(scene.cluster))
         with pytest.raises(GivenUp):
             list(producer.add([scene.place]))
         list(producer.end(False))
@@ -268,7 +271,7 @@ def test_end_txn_v1_that_may_be_a_retry_or_end_a_lost_transaction_is_fenced():
     def scenario():
         scene = Scene(1)
         scene.cluster.run_until(lambda: not headers(scene.cluster))
-        scene.lose_metadata()
+        scene.lose_records()
         # A delayed copy of a request of the transaction that committed.
         with pytest.raises(GivenUp):
             list(scene.producer.add([scene.place]))
@@ -305,9 +308,11 @@ def test_transaction_aborts_when_a_range_loses_replicated_writes(protocol, write
 @pytest.mark.parametrize(
     ("protocol", "error"), [(1, ErrorCode.invalid_producer_id_mapping), (2, ErrorCode.invalid_producer_epoch)]
 )
-def test_transaction_aborts_when_the_metadata_group_loses_its_record(protocol, error):
+def test_transaction_aborts_when_the_shard_loses_its_record(protocol, error):
     def scenario():
         scene = Scene(protocol)
+        scene.cluster.run_until(lambda: not headers(scene.cluster))
+        scene.cluster.advance(500)  # The first transaction's resolution must not be waiting for a flush.
         scene.stall_coordinator_flushes()
         scene.write(PARTITIONS[:1])
         scene.cluster.advance(20)
@@ -333,15 +338,13 @@ def test_write_that_is_lost_after_the_preparing_record_is_never_committed(coordi
         scene = Scene(2)
         cluster, producer = scene.cluster, scene.producer
         scene.write_to_two_page_caches()
-        client = cluster.client(scene.controller)
+        client = cluster.client(scene.coordinator)
         identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
         number = client.send(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
-        view = cluster.members[scene.third].metadata.view
-        cluster.run_until(
-            lambda: any(record.value["state"] == "PREPARING" for _, record in view.scan(keys.TXNS))
-        )
+        store = cluster.shard_of("x").store
+        cluster.run_until(lambda: any(one.value["state"] == "PREPARING" for _, one in store.scan(keys.TXNS)))
         cluster.advance(20)
-        scene.reboot(scene.leader, scene.third, *([scene.controller] if coordinator_too else []))
+        scene.reboot(scene.leader, scene.third, *([scene.coordinator] if coordinator_too else []))
         cluster.advance(5000)
         answer = client.answers.get(number)
         assert answer is None or answer.error_code is not ErrorCode.none, "committed without its write"

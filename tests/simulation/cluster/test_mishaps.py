@@ -149,7 +149,10 @@ def test_node_without_a_controller_closes_the_connection_on_find_coordinator(sce
     """test_finding_coordinators.py covers this with a real client."""
     cluster = scene.cluster
     question = {"key_type": 0, "key": "g"}
-    assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.controller
+    assert (
+        cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id
+        == cluster.coordinator_of("g").node_id
+    )
     cluster.isolate(scene.third)
     cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NO_NODE)
     client = cluster.client(scene.third)

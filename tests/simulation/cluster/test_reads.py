@@ -13,7 +13,12 @@ from raftish.core.messages import AppendRequest
 from tests.simulation.actors.actor import fetch_fields
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, values_in
-from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, headers, led_elsewhere
+from tests.simulation.cluster.harness.sim_transactors import (
+    PARTITIONS,
+    Transactor,
+    coordinated_elsewhere,
+    headers,
+)
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.support.peer_messages import carried, peer_message
 from txn.core.commit_protocol import CommitProtocol
@@ -26,14 +31,17 @@ LAG_MS = 100
 
 
 class Scene:
-    """`place` is a partition with the committed record b"first". Its `leader` is not the `controller`."""
+    """`place` is a partition with the committed record b"first". Its `leader` is not the `coordinator`."""
 
     def __init__(self, protocol=2):
         cluster = self.cluster = SimRanges(21)
         cluster.create_topic("t", 6)
         cluster.whole()
-        self.controller, self.place, self.leader = led_elsewhere(cluster)
-        (self.third,) = set(cluster.names) - {self.controller, self.leader}
+        # Log starts come from the controller, so it must not be one of the two nodes that lead `place` in turn.
+        cluster.move_coordinator("x", cluster.controller().node_id)
+        self.coordinator, self.place, self.leader = coordinated_elsewhere(cluster, "x")
+        self.shard_group = cluster.shard_group("x")
+        (self.third,) = set(cluster.names) - {self.coordinator, self.leader}
         self.producer = Transactor(cluster, "x", "t", PARTITIONS, protocol)
         list(self.producer.begin())
         self.write(b"first")
@@ -47,7 +55,7 @@ class Scene:
         list(self.producer.write(self.place, [value]))
 
     def end(self, commit=True):
-        with patch.object(self.producer, "any_node", return_value=self.controller):
+        with patch.object(self.cluster, "coordinator", return_value=self.coordinator):
             list(self.producer.end(commit))
 
     def withhold_outcomes(self, node, also=()):
@@ -66,7 +74,7 @@ class Scene:
         """Start a commit whose votes are lost. Return a function that waits for its response."""
         producer = self.producer
         self.withhold_outcomes(None, also=[Vote])
-        client = self.cluster.client(self.controller)
+        client = self.cluster.client(self.coordinator)
         identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
         number = client.send(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
         self.cluster.advance(30)
@@ -201,7 +209,7 @@ def test_read_waits_until_a_new_coordinator_has_decided_an_acknowledged_commit(a
         with patch.object(CommitProtocol, "finish_commit"):
             scene.end()
         scene.withhold_outcomes(None, also=[Prepare])
-        scene.transfer(METADATA_GROUP, scene.controller, scene.third)
+        scene.cluster.move_coordinator("x", scene.third)
         scene.cluster.scheduler.call_later(LAG_MS, scene.deliver)
         return scene.stable_offset(api)
 
@@ -215,17 +223,22 @@ def test_deposed_coordinator_does_not_call_a_committed_transaction_undecided():
         scene = Scene()
         cluster = scene.cluster
         scene.write(b"second")
-        old = cluster.members[scene.controller]
-        group = old.host.groups[METADATA_GROUP]
+        old = cluster.members[scene.coordinator]
+        shard = cluster.shard_of("x")
+        group = old.host.groups[scene.shard_group]
         responses = []
         with patch.object(group, "step"), patch.object(group.raft, "tick", return_value=False):
             others = [cluster.members[scene.leader], cluster.members[scene.third]]
-            cluster.run_until(lambda: any(one.node.controller for one in others))
+            # A real pause would also stop the node heartbeats, which wakes quiescent followers.
+            for one in others:
+                one.host.groups[scene.shard_group].raft.node_lost(old.node_id, one.host.now_ms())
+                one.host.wake(one.host.groups[scene.shard_group])
+            cluster.run_until(lambda: any(one.shards.get(shard.number) for one in others))
             partition = others[0].topics.get("t").partitions[scene.place]
             ((key, _),) = partition.transactions.open_transactions()
-            scene.controller = next(one.node_id for one in others if one.node.controller)
+            scene.coordinator = next(one.node_id for one in others if one.shards.get(shard.number))
             scene.end()
-            old.node.controller.shard.coordinator.receive(Query(0, 0, 0, 0, [key]), responses.append)
+            shard.coordinator.receive(Query(shard.number, 0, 0, 0, [key]), responses.append)
             cluster.advance(LAG_MS)
         return [response for response in responses if response.undecided]
 

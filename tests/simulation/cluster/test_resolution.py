@@ -98,7 +98,7 @@ def test_surviving_leader_aborts_a_transaction_whose_record_was_lost():
         cluster = scene.cluster
         cluster.run_until(lambda: not headers(cluster))
         scene.write([scene.place])
-        scene.lose_metadata(undo=headers(cluster))
+        scene.lose_records(undo=headers(cluster))
         cluster.advance(2 * ORPHAN_CHECK_MS + 100)
         partition = cluster.members[scene.leader].topics.get("t").partitions[scene.place]
         return partition.high_watermark - partition.last_stable_offset
@@ -141,7 +141,7 @@ def test_commit_waives_the_ranges_of_a_deleted_topic(coordinator_fails):
     cluster.ask(cluster.controller().node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("gone",), timeout=1000)
     cluster.create_topic("gone", 3)
     if coordinator_fails:
-        scene.reboot(scene.controller)
+        scene.reboot(scene.coordinator)
     assert scene.commit() is ErrorCode.none
     cluster.run_until(lambda: not headers(cluster))
 
@@ -157,9 +157,9 @@ def test_transaction_sends_messages_only_between_its_coordinator_and_its_partici
         return False
 
     cluster.lost = note
-    scene.write([p for p in PARTITIONS if cluster.leader("t", p)[0] == scene.controller] + [scene.place])
+    scene.write([p for p in PARTITIONS if cluster.leader("t", p)[0] == scene.coordinator] + [scene.place])
     commit(scene)
     cluster.run_until(lambda: not headers(cluster))
-    there, back = (scene.controller, scene.leader), (scene.leader, scene.controller)
+    there, back = (scene.coordinator, scene.leader), (scene.leader, scene.coordinator)
     ways = (back, there, there, back, there, there, back)
     assert sent == [(*way, kind) for way, kind in zip(ways, ALL_MESSAGES, strict=True)]

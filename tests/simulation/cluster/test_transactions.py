@@ -151,10 +151,12 @@ def test_topic_deleted_while_an_outcome_is_retried_regains_no_offsets():
     partitions = ({"partition_index": 0, "committed_offset": 7, "committed_metadata": ""},)
     topics = tuple({"name": name, "partitions": partitions} for name in ("kept", "deleted"))
     group = {"group_id": "g", "generation_id": -1, "member_id": ""}
-    cluster.ask(member.node_id, ApiKey.TXN_OFFSET_COMMIT, 5, **identity, **group, topics=topics)
+    cluster.ask(
+        cluster.coordinator_of("g").node_id, ApiKey.TXN_OFFSET_COMMIT, 5, **identity, **group, topics=topics
+    )
     (shard,) = (one for node in cluster.members.values() for one in node.shards if one.offsets.has_any("g"))
     with patch.object(PendingOffsets, "_commit", side_effect=TryAgain("full")):
-        ended = cluster.ask(member.node_id, ApiKey.END_TXN, 5, **identity, committed=True)
+        ended = producer.ask(ApiKey.END_TXN, 5, **identity, committed=True)
         assert ended.error_code is ErrorCode.none
         cluster.advance(1_000)
         assert shard.store.count(keys.PENDING_OFFSETS) == 2, "the outcome awaits its retry"
@@ -173,7 +175,7 @@ def test_leader_repeats_its_vote_when_it_is_lost():
     wrote = {partition: [b"%d" % partition] for partition in PARTITIONS}
     for partition, values in wrote.items():
         list(transactor.write(partition, values))
-    controller, lost = cluster.controller().node_id, Counter()
+    coordinator, lost = cluster.coordinator_of("x").node_id, Counter()
 
     def is_lost(node, number, message):
         if not carried(message, Vote):
@@ -184,7 +186,7 @@ def test_leader_repeats_its_vote_when_it_is_lost():
     cluster.lost = is_lost
     list(transactor.end(True))
     assert min(lost.values()) > 2
-    assert set(lost) == set(cluster.names) - {controller}
+    assert set(lost) == set(cluster.names) - {coordinator}
     transactor.committed.append(wrote)
     check([transactor], all_seen(cluster))
 
@@ -208,8 +210,8 @@ def end_a_group(away):
         if late.protocol == 1:
             list(late.add([partition]))
         list(late.write(partition, values))
-    if away == "the controller":
-        cluster.cut_power(cluster.controller().node_id)
+    if away == "the coordinator":
+        cluster.cut_power(cluster.coordinator_of("s").node_id)
     elif away == "all":
         for node in cluster.names:
             cluster.cut_power(node)
@@ -232,14 +234,14 @@ def end_a_group(away):
     check([old, one, two, late], all_seen(cluster))
 
 
-@pytest.mark.parametrize("away", ["no node", "the controller", "all"])
+@pytest.mark.parametrize("away", ["no node", "the coordinator", "all"])
 def test_multi_producer_transaction_is_atomic_across_coordinator_failover(away):
     end_a_group(away)
 
 
 def test_planted_abort_of_preparing_transactions_on_failover_is_detected():
     with failover_aborts_preparing_transactions(), pytest.raises(AssertionError, match="the commit failed"):
-        end_a_group("the controller")
+        end_a_group("the coordinator")
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))

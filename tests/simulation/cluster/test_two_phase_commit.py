@@ -10,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from broker.metadata.records import directory
 from broker.replicas.topics import AbsentRange
 from raftish.core.messages import AppendRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
@@ -22,8 +23,8 @@ from tests.simulation.cluster.harness.sim_transactors import (
     add_up,
     all_seen,
     check,
+    coordinated_elsewhere,
     headers,
-    led_elsewhere,
 )
 from tests.simulation.cluster.harness.sim_two_phase import NOTHING, TwoPhaseTransactor, live_with_two_phases
 from tests.simulation.cluster.mutants.two_phase_mutants import (
@@ -78,13 +79,13 @@ def prepared(one, word="a"):
 
 def outlive(cluster, what):
     """Inject the failure named by `what`, and wait for the cluster to recover."""
-    controller = cluster.controller().node_id
+    coordinator = cluster.coordinator_of("y").node_id
     leaders = [cluster.leader("t", partition)[0] for partition in PARTITIONS]
     match what:
         case "a range's leader":
-            cluster.cut_power(next(node for node in leaders if node != controller))
+            cluster.cut_power(next(node for node in leaders if node != coordinator))
         case "the coordinator":
-            cluster.cut_power(controller)
+            cluster.cut_power(coordinator)
         case "every node":
             for node in cluster.names:
                 cluster.cut_power(node)
@@ -101,9 +102,9 @@ def outlive(cluster, what):
                 cluster.start_stopped()
                 cluster.whole()
         case "the coordinator, cut off":
-            cluster.isolate(controller)
-            others = [one for node, one in cluster.members.items() if node != controller]
-            cluster.run_until(lambda: any(one.node.controller is not None for one in others))
+            cluster.isolate(coordinator)
+            others = [one for node, one in cluster.members.items() if node != coordinator]
+            cluster.run_until(lambda: any(one.shards.get(one.shards.number_of("y")) for one in others))
     cluster.heal()
     cluster.controller()
     cluster.whole()
@@ -246,27 +247,29 @@ def test_ordinary_transaction_is_aborted_by_a_power_cut_of_all_nodes():
 # Nothing is acknowledged while it could still be lost.
 
 
-def write_while_flushes_stall(directory, partition):
-    """Return the answer to a durable producer's second write while no node can flush files below `directory`."""
+def write_while_flushes_stall(where, partition):
+    """Return the answer to a durable producer's second write while no node can flush its "range" or its "shard"."""
     cluster = world()
     one = producer(cluster)
     run(one.begin())
     run(one.write(0, [b"first"]))
+    group = cluster.controller().topics.get("t").group_of(partition)
+    prefix = directory(group if where == "range" else cluster.shard_group("y"))
     for disk in cluster.disks.values():
-        disk.flush_delay_ms = lambda path: 1e9 if path.startswith(directory) else 1.0
+        disk.flush_delay_ms = lambda path: 1e9 if path.startswith(prefix) else 1.0
     return one.produce(partition, [b"second"])
 
 
 def test_durable_write_is_acknowledged_only_when_it_is_flushed():
-    assert write_while_flushes_stall("ranges", 0) is None
+    assert write_while_flushes_stall("range", 0) is None
     with acknowledges_writes_before_their_flush():
-        assert write_while_flushes_stall("ranges", 0) is ErrorCode.none
+        assert write_while_flushes_stall("range", 0) is ErrorCode.none
 
 
-def test_durable_write_waits_until_its_partition_is_flushed_in_the_metadata():
-    assert write_while_flushes_stall("raft/metadata", PARTITIONS[-1]) is None
+def test_durable_write_waits_until_its_partition_is_flushed_in_the_shard():
+    assert write_while_flushes_stall("shard", PARTITIONS[-1]) is None
     with verifies_writes_before_the_record_is_flushed():
-        assert write_while_flushes_stall("raft/metadata", PARTITIONS[-1]) is ErrorCode.none
+        assert write_while_flushes_stall("shard", PARTITIONS[-1]) is ErrorCode.none
 
 
 def committed_over_a_write_that_is_under_way():
@@ -274,13 +277,13 @@ def committed_over_a_write_that_is_under_way():
     cluster = world()
     one = producer(cluster)
     wrote = prepared(one)
-    controller, place, leader = led_elsewhere(cluster)
+    coordinator, place, leader = coordinated_elsewhere(cluster, "y")
     group = cluster.members[leader].topics.get("t").group_of(place)
     cluster.lost = lambda node, number, message: (
         (node, number) == (leader, group) and isinstance(message, AppendRequest) and bool(message.entries)
     )
     assert one.produce(place, [b"stray"], node=leader) is None
-    client = cluster.client(controller)
+    client = cluster.client(coordinator)
     number = client.send(
         ApiKey.END_TXN,
         5,

@@ -251,8 +251,8 @@ def test_administrator_can_abort_a_kept_transaction():
     run(second.begin(keep=True))
     outlive(cluster, "the coordinator")
     ended = []
-    controller = cluster.controller().node.controller
-    controller.shard.coordinator.open.abort_by_administrator(first.producer_id, ended.append)
+    shard = cluster.shard_of("y")
+    shard.coordinator.open.abort_by_administrator(first.producer_id, ended.append)
     cluster.run_until(lambda: ended)
     assert ended == [None]
-    assert controller.shard.coordinator.get("y").open is None
+    assert shard.coordinator.get("y").open is None

@@ -425,6 +425,13 @@ def led_elsewhere(cluster):
     return controller, place, cluster.leader("t", place)[0]
 
 
+def coordinated_elsewhere(cluster, name):
+    """Return the coordinator of a transactional id, a partition that another node leads, and that node's id."""
+    coordinator = cluster.coordinator_of(name).node_id
+    place = next(p for p in PARTITIONS if cluster.leader("t", p)[0] != coordinator)
+    return coordinator, place, cluster.leader("t", place)[0]
+
+
 def add_up(run, seeds, **more_than):
     """Return the sum of the counts of `run(seed)` over `seeds`. A failure names its seed.
 
