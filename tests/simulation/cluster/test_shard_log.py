@@ -287,7 +287,9 @@ def after_a_refused_proposal():
     """Return what the waiters of a refused batch and of the next one are told, and what a later leader loads."""
     cluster, results = cluster_of_three(), []
     member, shard = cluster.coordinator_of(KEY), cluster.shard_of(KEY)
-    with patch.object(member.host.groups[cluster.shard_group(KEY)], "propose", side_effect=NotNow("full")):
+    with patch.object(
+        member.host.groups[cluster.shard_group(KEY)], "propose_written", side_effect=NotNow("full")
+    ):
         shard.store.apply([Put(PREFIX + "refused", 1)])
         cluster.advance(1)
     shard.store.when_durable(shard.store.apply([Put(PREFIX + "next", 1)]).lsn, results.append)
