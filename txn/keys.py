@@ -181,6 +181,7 @@ def group_state(group_id: str) -> str:
     return f"{GROUPS}{quote(group_id, safe='')}/state"
 
 
+@lru_cache(maxsize=1_024)  # needed for each partition of a request
 def group_offsets(group_id: str) -> str:
     """Return the prefix of a consumer group's committed offsets."""
     return f"{GROUPS}{quote(group_id, safe='')}/offset/"

@@ -39,4 +39,4 @@ def catch_up_on_topics(node: CoordinatorContext, topics: Iterable[tuple[Any, int
         if topic is None or index >= len(topic.partitions):
             yield from result_of(node.metadata_barrier.wait)
             return
-        yield 1
+        yield 3

@@ -138,7 +138,7 @@ def _topics(
             # A partition that has only a pending offset is listed only to be reported as unstable.
             if stable or node.offsets.committed(group_id, topic_name, index) is not None:
                 committed.setdefault(topic_name, set()).add(index)
-            call.meter.spent_us += 4
+            call.meter.spent_us += 10
             yield None
         for topic_name in sorted(committed):
             known = node.topics.get(topic_name)
