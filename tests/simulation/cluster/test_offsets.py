@@ -13,11 +13,16 @@ from unittest.mock import patch
 import pytest
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, nothing_is_lost
+from tests.simulation.cluster.harness.sim_ranges import (
+    Operator,
+    SimRanges,
+    nothing_is_lost,
+)
 from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, all_seen, read_committed
 from tests.simulation.cluster.mutants import offset_mutants
+from tests.support.sim.groups import Member
 from txn import keys
-from txn.messages import Committed, Prepare, Resolve
+from txn.messages import Committed, Joined, Prepare, Resolve
 from txn.participant.participant import Participant
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
@@ -277,6 +282,44 @@ def test_consume_transform_produce_takes_one_flush_per_transaction(protocol, nod
         assert scene.end()
         took.append(cluster.scheduler.monotonic_ms() - started_ms)
     assert all(flush_ms <= one <= flush_ms + 20 for one in took[2:]), took
+
+
+def test_open_transaction_keeps_its_offsets_while_the_shards_are_split_and_moved():
+    scene = Scene(nodes=1)
+    cluster, operator = scene.cluster, Operator(scene.cluster)
+    scene.write(b"a")
+    assert scene.send(7) is OK
+    before = cluster.shard_group(scene.group)
+    for node in (1, 2):
+        cluster.come(node, [0])
+        operator.wants("add", node)
+    operator.finish()
+    cluster.run_until(lambda: len(set(cluster.members[0].topics.shard_groups)) == 3)
+    assert cluster.shard_group(scene.group) != before
+    assert scene.fetch(stable=True) is ErrorCode.unstable_offset_commit
+    assert scene.send(8, partition=1) is OK
+    assert scene.end()
+    assert (scene.fetch(), scene.fetch(partition=1), scene.visible()) == (7, 8, [b"a"])
+    scene.wait_until_clean()
+
+
+def test_member_that_is_removed_while_its_offsets_wait_for_the_join_is_fenced():
+    """KIP-447."""
+    scene = Scene()
+    cluster, node = scene.cluster, scene.node_of(scene.group)
+    member = Member(cluster.client(node), scene.group, "t").settle()
+    client = cluster.client(node)
+    who = {"group_id": scene.group, "generation_id": member.generation_id, "member_id": member.member_id}
+    with shards_miss(Joined):
+        number = client.send(
+            ApiKey.TXN_OFFSET_COMMIT, 5, **identity(scene.producer), **who, topics=topics(0, 7)
+        )
+        cluster.advance(20)
+        member.leave()
+    cluster.run_until(lambda: number in client.answers)
+    assert client.answers[number].topics[0].partitions[0].error_code is ErrorCode.unknown_member_id
+    assert scene.end()
+    assert scene.fetch(stable=True) == -1
 
 
 def test_deposed_shard_acknowledges_no_offsets():
