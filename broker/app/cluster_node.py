@@ -260,7 +260,7 @@ class ClusterNode:
             self.replica_manager,
             self.view,
             ShardHost(
-                make_shard=lambda *args: CoordinatorShard(*args, self.shard_services),
+                make_shard=self._make_shard,
                 loss_term=self.view.loss_term,
                 metadata_index=lambda: self.metadata.replicated.applied_lsn,
                 await_metadata=self._await_metadata,
@@ -492,6 +492,11 @@ class ClusterNode:
     async def _catch_up_again(self) -> None:
         await catch_up(self._scheduler, self.rpc, self.metadata)
         await next_iteration(self._scheduler)  # as in `_join`
+
+    def _make_shard(
+        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
+    ) -> CoordinatorShard:
+        return CoordinatorShard(store, number, term, loss_term, tasks, self.shard_services)
 
     async def _await_metadata(self, index: int) -> None:
         """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""

@@ -72,7 +72,7 @@ def store_batches(encoded: Buffer) -> Iterator[Any]:
     """Yield [next sequence number, keys and values in turn, deleted keys] for each store batch."""
     unpacker = msgpack.Unpacker(strict_map_key=False)
     unpacker.feed(encoded)
-    return iter(unpacker)
+    yield from unpacker
 
 
 def last_marks(log: RangeReader, shard: int, *, cached_only: bool = False) -> ShardMarks:

@@ -13,6 +13,7 @@ from typing import Any, Final
 from broker.api.context import NodeContext
 from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
 from broker.net.call import Call, Steps, stepwise
+from broker.net.pacing import Step
 from wire.errors import ErrorCode
 from wire.request_types import FindCoordinatorRequest
 
@@ -32,7 +33,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         if node.scheduler.monotonic_ms() > deadline_ms:
             call.disconnect("no leader of the coordinator shard is known")
             return
-        yield partial(node.scheduler.call_later, RECHECK_MS)
+        yield partial(_pause, node)
     brokers = {broker.id: broker for broker in on_listener(view.brokers(), call.caller.listener)}
 
     def find(key: str) -> dict[str, Any]:
@@ -53,6 +54,10 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         call.answer(coordinators=(call.build("Coordinator", key=key, **find(key)) for key in keys))
     else:
         call.answer(**find(request.key))
+
+
+def _pause(node: NodeContext, resume: Step) -> None:
+    node.scheduler.call_later(RECHECK_MS, resume)
 
 
 def _any_has_leader(node: NodeContext, keys: tuple[str, ...]) -> Steps[bool]:
