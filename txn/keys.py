@@ -248,11 +248,6 @@ def _sinks_by_age(key: str, value: Any) -> tuple[Any, ...] | None:
     return (value["done_ms"], key)
 
 
-def _partition_of(key: str) -> str:
-    """Group keys by their first two components: the record type and its producer id, topic, segment or group."""
-    return "/".join(key.split("/")[1:3])
-
-
 OPEN_BY_DEADLINE = "open-by-deadline"
 SINKS_BY_AGE = "sinks-by-age"
 
@@ -261,5 +256,4 @@ SCHEMA = Schema(
         OPEN_BY_DEADLINE: IndexSpec(TXNS, _open_by_deadline),
         SINKS_BY_AGE: IndexSpec(SINKS, _sinks_by_age),
     },
-    partition_of=_partition_of,
 )

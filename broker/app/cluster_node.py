@@ -191,7 +191,7 @@ class ClusterNode:
                 on_lead=self._lead,
                 on_follow=lambda: self._metadata_leader.follow(),
                 fatal=fatal,
-                options=Options(snapshot_log_bytes=config.snapshot_log_bytes, written_is_durable=True),
+                options=Options(snapshot_log_bytes=config.snapshot_log_bytes),
                 limits=LogLimits() if peers else SINGLE_BROKER_LOG,
             ),
             has_peers=len({*peers, *self.membership.join.addresses}) > 1,

@@ -21,7 +21,6 @@ from storage.io.clock import Scheduler
 from storage.log.replicated.replica import RangeReplica
 from txn.store import NotLeading, OutcomeUnknown, StoreFailed, TryAgain
 from txn.store.core.state import Batch
-from txn.store.core.uncommitted import UncommittedBatches
 from txn.store.core.waiters import Callback, Waiters
 from wire.errors import KafkaError
 from wire.records.batch import parse_header
@@ -64,8 +63,6 @@ class ShardJournal:
         self.appended_bytes = 0
         self.failure: StoreFailed | None = None
         self.closed = False
-        self.unpublished = UncommittedBatches()
-        """Always empty, because a shard's store has no watches."""
         self._scheduler = scheduler
         self._raft = raft
         self._leadership = leadership
@@ -200,8 +197,6 @@ class ShardJournal:
         else:
             self._postponed_barriers.append(callback)
             self._postpone()
-
-    when_written = when_replicated
 
     # fault point: shard.barrier-during-split
     def _has_successors(self) -> bool:

@@ -25,7 +25,6 @@ from storage.io.disk import MAX_LOADS, ColdRead
 from txn import keys
 from txn.store import MetaStore, Options, Record
 from txn.store.core.state import State
-from txn.store.core.watches import Watches
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
@@ -167,9 +166,7 @@ class RangeTerm:
             self._on_broken,
         )
         self.stores[number] = LoadedStore(state, journal)
-        return MetaStore(
-            keys.SCHEMA, _OPTIONS, state, journal, Watches(self._tasks), None, publish_on_apply=False
-        )
+        return MetaStore(_OPTIONS, state, journal)
 
     async def _read(self, read: Callable[..., T]) -> T:
         """Call `read` in an event-loop iteration of its own, after a thread has loaded what is not in the cache."""

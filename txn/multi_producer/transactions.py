@@ -183,7 +183,7 @@ class MultiProducerTransactions:
                 # would begin an ordinary transaction, and its vote would commit that one.
                 self._store.when_durable(self._store.lsn, recorded)
             else:
-                self._store.when_written(recorded)
+                self._store.when_replicated(recorded)
 
     def _is_done(self, sink: str, batch: int, reply: OutcomeReply) -> bool:
         """If the batch is already committed, return True and reply with the outcome once it is durable."""

@@ -3,18 +3,11 @@
 The package is a self-contained library and does not interpret its records. See docs/design.md, "Metadata store".
 
     store                   `MetaStore`, the public interface
-    ops, schema, errors     operations, declarations and exceptions
-    state, indexes, view    the in-memory state, built on sorted_set; no I/O
-    watches, settled        change notifications
-    waiters                 durability callbacks
-    frames, files           the on-disk format
-    log, snapshot,          the write-ahead log and snapshots of a local store
-    snapshot_file
-    loading, recovery       reading and repairing the files at startup
-    journal                 the durability interface: a local log or a Raft group
-    replicated, leading,    `Replicated`: one node's copy of a Raft-replicated store
-    uncommitted,
-    replicated_snapshots
+    core                    operations, the in-memory state and its indexes, watches; no I/O
+    journal                 the interface that makes batches durable
+    replicated, leading     `Replicated`: one node's copy of a store that has its own Raft group
+    replicated_snapshots,   the snapshot of such a store
+    snapshot_file, frames
 """
 
 from txn.store.core.errors import (
@@ -46,10 +39,8 @@ from txn.store.core.ops import (
 )
 from txn.store.core.schema import IndexKey, IndexSpec, Options, Schema
 from txn.store.core.watches import Change, Entry, Event, Snapshot, Watch
-from txn.store.loading import TornTail
-from txn.store.recovery import RecoveryReport
 from txn.store.replicated import Replicated
-from txn.store.store import MetaStore, Stats
+from txn.store.store import MetaStore
 
 __all__ = [
     "ABSENT",
@@ -78,13 +69,10 @@ __all__ = [
     "Put",
     "PutSequential",
     "Record",
-    "RecoveryReport",
     "Replicated",
     "Schema",
     "Snapshot",
-    "Stats",
     "StoreFailed",
-    "TornTail",
     "TryAgain",
     "UnknownFormat",
     "Value",

@@ -1,13 +1,11 @@
-"""The interface that makes batches durable in order: a local `Log`, or a Raft group (`LeaderJournal`)."""
+"""The interface that makes batches durable in order: a Raft group of the store's own, or a partition of a range."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Protocol
 
 from txn.store.core.errors import StoreFailed
 from txn.store.core.state import Batch
-from txn.store.core.uncommitted import UncommittedBatches
 from txn.store.core.waiters import Callback
 
 
@@ -20,20 +18,7 @@ class Journal(Protocol):
         ...
 
     @property
-    def closed(self) -> bool: ...
-
-    @property
     def durable_lsn(self) -> int: ...
-
-    @property
-    def flushes(self) -> int:
-        """The number of successful flushes that the journal itself performed."""
-        ...
-
-    @property
-    def unpublished(self) -> UncommittedBatches:
-        """Applied batches that have not been published to watches yet, in order."""
-        ...
 
     def begin(self) -> int:
         """Return the lsn of the next batch. Raises `StoreFailed` if the journal cannot accept one."""
@@ -50,24 +35,8 @@ class Journal(Protocol):
         """Send appended batches now instead of waiting to group them with later ones."""
         ...
 
-    def when_written(self, callback: Callback) -> None: ...
-
     def when_replicated(self, callback: Callback) -> None: ...
 
     def when_durable(self, lsn: int, callback: Callback) -> None: ...
 
     def when_recorded(self, lsn: int, callback: Callback) -> None: ...
-
-    def when_failed(self, callback: Callback) -> None: ...
-
-    def close(self, done: Callable[[Exception | None], None]) -> None: ...
-
-
-class Snapshots(Protocol):
-    """The statistics that a snapshot writer provides for `MetaStore.stats`."""
-
-    written: int
-    last_error: OSError | None
-
-    @property
-    def log_bytes(self) -> int: ...

@@ -1,7 +1,5 @@
 """Journals of a replicated store. Appending proposes a batch to Raft, and durable means committed.
 
-    LEADING -> CLOSING -> ENDED          LEADING -> ENDED
-
 A `LeaderJournal` serves a single term, so an lsn from one term is never confused with another term's batch. A
 waiter gets `BatchLost` only if Raft reports that its batch can never commit. All other waiters get `OutcomeUnknown`
 when the term ends.
@@ -10,15 +8,14 @@ when the term ends.
 from __future__ import annotations
 
 import contextlib
+from collections import deque
 from collections.abc import Callable
-from enum import Enum
 from functools import partial
 from typing import Final, Protocol
 
 from storage.io.clock import Scheduler
 from txn.store.core.errors import BatchLost, NotLeading, OutcomeUnknown, StoreFailed
 from txn.store.core.state import Batch
-from txn.store.core.uncommitted import UncommittedBatches
 from txn.store.core.waiters import Callback, Waiters
 
 
@@ -45,17 +42,6 @@ class Proposer(Protocol):
         ...
 
 
-class JournalState(Enum):
-    LEADING = "leading"
-    CLOSING = "closing"
-    ENDED = "ended"
-
-
-_TRANSITIONS: Final = {
-    JournalState.LEADING: {JournalState.CLOSING, JournalState.ENDED},
-    JournalState.CLOSING: {JournalState.ENDED},
-    JournalState.ENDED: set[JournalState](),
-}
 NEVER: Final = 1 << 63
 
 
@@ -63,45 +49,22 @@ class LeaderJournal:
     """The `Journal` of a leader. `lsn` is the last lsn before its first batch and must be committed."""
 
     def __init__(self, scheduler: Scheduler, proposer: Proposer, lsn: int) -> None:
-        self.flushes = 0
-        self.uncommitted = UncommittedBatches()
+        self.failure: StoreFailed | None = None
+        """Set when the term has ended."""
+        self.uncommitted: deque[Batch] = deque()
         """Proposed and applied batches. `Replicated` pops them as they commit and rolls back the rest."""
         self._scheduler = scheduler
         self._proposer = proposer
-        self._state = JournalState.LEADING
-        self._failure: StoreFailed | None = None
-        self._durable_lsn = self._assigned_lsn = lsn
+        self.durable_lsn = self._assigned_lsn = lsn
         self._lost_from = NEVER
         self._run_scheduled = False
         self._durable_waiters = Waiters(scheduler)
-        self._failure_waiters = Waiters(scheduler)
-        self._close_callbacks: list[Callback] = []
-
-    @property
-    def state(self) -> JournalState:
-        return self._state
-
-    @property
-    def failure(self) -> StoreFailed | None:
-        return self._failure
-
-    @property
-    def closed(self) -> bool:
-        return self._state is JournalState.ENDED
-
-    @property
-    def durable_lsn(self) -> int:
-        return self._durable_lsn
-
-    @property
-    def unpublished(self) -> UncommittedBatches:
-        return self.uncommitted
 
     # Called by the store.
 
     def begin(self) -> int:
-        if self._state is not JournalState.LEADING:
-            raise self._failure or StoreFailed("the store is closed")
+        if self.failure is not None:
+            raise self.failure
         return self._proposer.next_lsn()
 
     def append(self, batch: Batch, payload: bytes) -> None:
@@ -114,10 +77,6 @@ class LeaderJournal:
     def flush_now(self) -> None:
         self._proposer.flush_now()
 
-    def when_written(self, callback: Callback) -> None:
-        """Same as `when_durable`, because killing this process can lose any uncommitted batch."""
-        self.when_durable(self._assigned_lsn, callback)
-
     def when_replicated(self, callback: Callback) -> None:
         self._proposer.barrier(callback)
 
@@ -126,42 +85,28 @@ class LeaderJournal:
         if lsn > self._assigned_lsn:
             raise ValueError(f"lsn {lsn} has not been given yet, the last is {self._assigned_lsn}")
         self._durable_waiters.add(lsn, callback)
-        if lsn <= self._durable_lsn or self.closed:
+        if lsn <= self.durable_lsn or self.failure is not None:
             self._wake()
         else:
             self._proposer.flush_now()
 
     def when_recorded(self, lsn: int, callback: Callback) -> None:
-        if self._state is JournalState.LEADING:
+        if self.failure is None:
             self.when_durable(min(lsn, self._assigned_lsn), callback)
         else:
-            self._scheduler.call_soon(callback, self._failure or StoreFailed("the store is closed"))
-
-    def when_failed(self, callback: Callback) -> None:
-        self._failure_waiters.add(0, callback)
-        if self._failure is not None:
-            self._wake()
-
-    def close(self, done: Callback) -> None:
-        """Stop accepting batches. Calls `done` when all batches are committed or the term ends."""
-        self._close_callbacks.append(done)
-        if self._state is JournalState.LEADING:
-            self._move(JournalState.CLOSING)
-            self._proposer.flush_now()
-        self._wake()
+            self._scheduler.call_soon(callback, self.failure)
 
     # Called by the Raft group.
 
     def committed(self, lsn: int) -> None:
         """Record that all entries up to `lsn` are committed."""
-        self._durable_lsn = lsn
+        self.durable_lsn = lsn
         self._wake()
 
     def end(self, failure: StoreFailed) -> None:
         """End the term. Waiters are notified in a later iteration, after the owner has finished stepping down."""
-        if self._state is not JournalState.ENDED:
-            self._failure = failure
-            self._move(JournalState.ENDED)
+        if self.failure is None:
+            self.failure = failure
             self._wake()
 
     def _lost(self, lsn: int) -> None:
@@ -174,52 +119,27 @@ class LeaderJournal:
 
     def _run_callbacks(self) -> None:
         self._run_scheduled = False
-        if self._state is JournalState.CLOSING and not self.uncommitted:
-            self._move(JournalState.ENDED)
         # ExitStack runs callbacks in reverse order and continues if one raises.
         with contextlib.ExitStack() as calls:
-            if self._state is JournalState.ENDED:
-                asked, self._close_callbacks = self._close_callbacks, []
-                for done in reversed(asked):
-                    calls.callback(done, self._failure)
-                if self._failure is not None:
-                    calls.callback(self._notify_end, self._failure)
-            calls.callback(self._durable_waiters.fire, self._durable_lsn)
-
-    def _notify_end(self, failure: StoreFailed) -> None:
-        with contextlib.ExitStack() as calls:
-            calls.callback(self._failure_waiters.fire_all, failure)
-            calls.callback(self._durable_waiters.fire_all, BatchLost("another entry replaced the batch"))
-            unknown = OutcomeUnknown(f"the batch may or may not have been committed: {failure}")
-            unknown.__cause__ = failure
-            calls.callback(self._durable_waiters.fire, self._lost_from - 1, unknown)
-
-    def _move(self, state: JournalState) -> None:
-        if state not in _TRANSITIONS[self._state]:
-            raise AssertionError(f"the journal cannot go from {self._state.value} to {state.value}")
-        self._state = state
+            if self.failure is not None:
+                calls.callback(self._durable_waiters.fire_all, BatchLost("another entry replaced the batch"))
+                unknown = OutcomeUnknown(f"the batch may or may not have been committed: {self.failure}")
+                unknown.__cause__ = self.failure
+                calls.callback(self._durable_waiters.fire, self._lost_from - 1, unknown)
+            calls.callback(self._durable_waiters.fire, self.durable_lsn)
 
 
 class FollowerJournal:
     """The read-only `Journal` of a node's view. It rejects appends and tracks the committed lsn."""
 
     failure: StoreFailed | None = None
-    closed = False
-    flushes = 0
 
-    def __init__(self, scheduler: Scheduler, lsn: int, unpublished: Callable[[], UncommittedBatches]) -> None:
+    def __init__(self, scheduler: Scheduler, lsn: int) -> None:
         self.leader: int | None = None
         self.durable_lsn = lsn
         """The last committed lsn that is applied on this node."""
-        self._get_uncommitted = unpublished
         self._waiters = Waiters(scheduler)
-        self._failure_waiters = Waiters(scheduler)
         self._scheduler = scheduler
-
-    @property
-    def unpublished(self) -> UncommittedBatches:
-        """The uncommitted batches, if this node is currently the leader."""
-        return self._get_uncommitted()
 
     def begin(self) -> int:
         raise self.failure or NotLeading(self.leader)
@@ -230,10 +150,8 @@ class FollowerJournal:
     def flush_now(self) -> None:
         """Do nothing, because this journal accepts no batches."""
 
-    def when_written(self, callback: Callback) -> None:
+    def when_replicated(self, callback: Callback) -> None:
         self.when_durable(self.durable_lsn, callback)
-
-    when_replicated = when_written
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """Call back when `lsn` is committed and applied here. The lsn may come from another node."""
@@ -247,11 +165,6 @@ class FollowerJournal:
     def when_recorded(self, lsn: int, callback: Callback) -> None:
         self.when_durable(lsn, callback)
 
-    def when_failed(self, callback: Callback) -> None:
-        self._failure_waiters.add(0, callback)
-        if self.failure is not None:
-            self._scheduler.call_soon(self._failure_waiters.fire_all, self.failure)
-
     def applied(self, lsn: int) -> None:
         self.durable_lsn = lsn
         if self._waiters:
@@ -261,10 +174,4 @@ class FollowerJournal:
         """Fail all waiters, because this node no longer participates in the Raft group."""
         if self.failure is None:
             self.failure = failure
-            self.closed = True
             self._scheduler.call_soon(self._waiters.fire_all, failure)
-            self._scheduler.call_soon(self._failure_waiters.fire_all, failure)
-
-    def close(self, done: Callback) -> None:
-        self.end(StoreFailed("the store is closed"))
-        self._scheduler.call_soon(done, None)

@@ -11,37 +11,34 @@ such as `broker/replicas/raft/metadata_group.py`, runs Raft itself.
 
 from __future__ import annotations
 
+import gc
+from collections.abc import Sequence
+
 import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.store.core.committed import CommittedState
 from txn.store.core.errors import Diverged, InvalidOperation, NotLeading, StoreFailed
-from txn.store.core.ops import Value
+from txn.store.core.ops import Record, Value
 from txn.store.core.schema import Options, Schema
 from txn.store.core.state import Batch, State
-from txn.store.core.uncommitted import UncommittedBatches
-from txn.store.core.watches import Watches
-from txn.store.files import Directory
+from txn.store.core.watches import Entry, Snapshot, Watches
+from txn.store.frames import Image
 from txn.store.leading import FollowerJournal, LeaderJournal, Proposer
-from txn.store.loading import Image
 from txn.store.replicated_snapshots import ReplicatedSnapshots, load_newest
-from txn.store.store import MetaStore, gc_disabled
-
-_NONE = UncommittedBatches()
+from txn.store.store import MetaStore
 
 
 class Replicated:
     """The state machine of a replicated store. Create it with `open`."""
 
     def __init__(
-        self, folder: Directory, schema: Schema, scheduler: Scheduler, options: Options, image: Image
+        self, disk: Disk, directory: str, schema: Schema, scheduler: Scheduler, options: Options, image: Image
     ) -> None:
         self.applied_lsn = image.lsn
         """The index of the last applied Raft entry, whether or not it is a batch."""
         self.note: Value = image.note
         """The owner's data from the snapshot that was last loaded or installed, or None."""
-        self._schema = schema
         self._options = options
         self._scheduler = scheduler
         self._committed_lsn = image.lsn
@@ -53,10 +50,12 @@ class Replicated:
             lsn=image.lsn,
             next_sequence=image.next_sequence,
         )
-        self._watches = Watches(scheduler)
+        self._watches = Watches(scheduler, self._committed_under)
         self._leading: LeaderJournal | None = None
-        self.snapshots = ReplicatedSnapshots(folder, scheduler, options, self._state, image.snapshot_bytes)
-        self._following = FollowerJournal(scheduler, image.lsn, lambda: self._uncommitted)
+        self.snapshots = ReplicatedSnapshots(
+            disk, directory, scheduler, options, self._state, image.snapshot_bytes
+        )
+        self._following = FollowerJournal(scheduler, image.lsn)
         self.view = self._store(self._following)
         """A read-only store for the node's lifetime. On the leader, reads include uncommitted batches."""
 
@@ -68,24 +67,28 @@ class Replicated:
 
         Raises `CorruptStore`, `UnknownFormat`, OSError, or any exception from an index's key function.
         """
-        folder = Directory(disk, directory)
-        with gc_disabled():
-            return cls(folder, schema, scheduler, options or Options(), load_newest(folder))
+        # Loading creates millions of live objects, and collecting would double its time.
+        was_enabled = gc.isenabled()
+        gc.disable()
+        try:
+            return cls(disk, directory, schema, scheduler, options or Options(), load_newest(disk, directory))
+        finally:
+            if was_enabled:
+                gc.enable()
 
     def _store(self, journal: FollowerJournal | LeaderJournal) -> MetaStore:
-        return MetaStore(
-            self._schema,
-            self._options,
-            self._state,
-            journal,
-            self._watches,
-            self.snapshots,
-            publish_on_apply=False,
-        )
+        return MetaStore(self._options, self._state, journal, self._watches)
 
     @property
-    def _uncommitted(self) -> UncommittedBatches:
-        return self._leading.uncommitted if self._leading is not None else _NONE
+    def _uncommitted(self) -> Sequence[Batch]:
+        return self._leading.uncommitted if self._leading is not None else ()
+
+    def _committed_under(self, prefix: str) -> Snapshot:
+        found: dict[str, Record | None] = dict(self._state.scan(prefix, None, None))
+        for batch in reversed(self._uncommitted):
+            found.update((key, old) for key, old, _ in batch.effects if key.startswith(prefix))
+        entries = tuple(Entry(key, record) for key, record in sorted(found.items()) if record is not None)
+        return Snapshot(self._committed_lsn, entries)
 
     # Called by the Raft group.
 
@@ -112,8 +115,7 @@ class Replicated:
         self._committed_lsn = lsn
         self._committed_sequence = batch.next_sequence
         self.snapshots.grew(len(payload))
-        if self._watches:
-            self._watches.publish(lsn, batch.effects, batch.index_changes)
+        self._watches.publish(lsn, batch.effects)
         self._advance(lsn)
 
     def passed(self, lsn: int, *, own: bool) -> None:
@@ -156,10 +158,9 @@ class Replicated:
     # fault point: metadata.roll-back
     def _roll_back(self) -> None:
         """Undo this node's uncommitted batches."""
-        uncommitted = self._uncommitted
-        if uncommitted:
-            self._state.undo(list(uncommitted), self._committed_lsn, self._committed_sequence)
-            uncommitted.clear()
+        if self._leading is not None and self._leading.uncommitted:
+            self._state.undo(list(self._uncommitted), self._committed_lsn, self._committed_sequence)
+            self._leading.uncommitted.clear()
 
     # Snapshots.
 
@@ -180,7 +181,7 @@ class Replicated:
         self._committed_lsn = image.lsn
         self._committed_sequence = image.next_sequence
         self.note = image.note
-        self._watches.restart(CommittedState(self._state, _NONE, image.lsn))
+        self._watches.restart()
         self._advance(image.lsn)
 
     # Shutdown.

@@ -15,40 +15,36 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from storage.io.clock import Scheduler
-from storage.io.disk import File
+from storage.io.disk import Disk, File
+from storage.segment.files import ancestors
 from txn.store import frames
 from txn.store.core.ops import Value
 from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
 from txn.store.core.waiters import Callback
-from txn.store.files import Directory
-from txn.store.loading import Image, load_snapshot
-from txn.store.snapshot_file import SnapshotFile
+from txn.store.frames import Image, load_snapshot
+from txn.store.snapshot_file import UNFINISHED, SnapshotFile
 
-NUMBER: Final = 1
+SNAPSHOT: Final = "snapshot-0000000001"
 FETCHED: Final = "fetched"
 
 
-def load_newest(folder: Directory) -> Image:
-    """Remove unfinished files, make the current snapshot durable and load it."""
-    folder.make()
-    listing = folder.list()
-    for path in listing.unfinished:
-        folder.disk.remove(path)
-    fetched = _fetched_path(folder)
-    if folder.disk.exists(fetched):
-        folder.disk.remove(fetched)
+def load_newest(disk: Disk, directory: str) -> Image:
+    """Create the directory or remove unfinished files from it, make the current snapshot durable and load it."""
+    disk.make_dir(directory)
+    for name in (SNAPSHOT + UNFINISHED, FETCHED):
+        if disk.exists(f"{directory}/{name}"):
+            disk.remove(f"{directory}/{name}")
     # A killed process may have left an unflushed rename.
-    folder.disk.flush_dir(folder.path)
-    image = Image()
-    if folder.disk.exists(folder.snapshot_path(NUMBER)):
-        image.snapshot_number = NUMBER
-        load_snapshot(folder, image)
-    return image
+    for path in ancestors(directory):
+        disk.flush_dir(path)
+    return read_newest(disk, directory)
 
 
-def _fetched_path(folder: Directory) -> str:
-    return f"{folder.path}/{FETCHED}" if folder.path else FETCHED
+def read_newest(disk: Disk, directory: str) -> Image:
+    """Load the current snapshot, if there is one, without changing anything. Raises like `load_snapshot`."""
+    path = f"{directory}/{SNAPSHOT}"
+    return load_snapshot(disk, path) if disk.exists(path) else Image()
 
 
 def _at_once(callback: Callback) -> None:
@@ -59,7 +55,13 @@ class ReplicatedSnapshots:
     """Writes, serves and installs the snapshots of one replica."""
 
     def __init__(
-        self, folder: Directory, scheduler: Scheduler, options: Options, state: State, snapshot_bytes: int
+        self,
+        disk: Disk,
+        directory: str,
+        scheduler: Scheduler,
+        options: Options,
+        state: State,
+        snapshot_bytes: int,
     ) -> None:
         self.written = 0
         self.last_error: OSError | None = None
@@ -70,7 +72,10 @@ class ReplicatedSnapshots:
         """Calls back when all committed entries are durable in the local Raft log, so no snapshot gets ahead of it."""
         self.failed: Callable[[OSError], None] = lambda error: None
         """Called if flushing the directory fails, after which it is unknown which snapshot is on disk."""
-        self._folder = folder
+        self._disk = disk
+        self._directory = directory
+        self._path = f"{directory}/{SNAPSHOT}"
+        self._fetched_path = f"{directory}/{FETCHED}"
         self._scheduler = scheduler
         self._options = options
         self._state = state
@@ -81,11 +86,6 @@ class ReplicatedSnapshots:
         self._work: SnapshotFile | None = None
         self._is_renaming = False
         self._is_stopped = False
-
-    @property
-    def log_bytes(self) -> int:
-        """The total size of the batches since the last snapshot."""
-        return self._grown_bytes
 
     @property
     def is_due(self) -> bool:
@@ -99,16 +99,15 @@ class ReplicatedSnapshots:
             return
         try:
             self._work = SnapshotFile(
-                self._folder,
+                self._disk,
+                self._path,
                 self._scheduler,
                 self._options,
                 self._state,
-                NUMBER,
                 lsn=lsn,
                 next_sequence=next_sequence,
                 without=uncommitted,
                 note=note,
-                all_taken=lambda: None,
                 done=self._written,
             )
         except OSError as error:
@@ -156,14 +155,14 @@ class ReplicatedSnapshots:
             return
         self._work = None
         self._grown_bytes -= self._counted_bytes
-        self._threshold = max(self._options.snapshot_log_bytes, work.end - frames.HEADER_BYTES)
+        self._threshold = max(self._options.snapshot_log_bytes, work.end)
         self._name(named)
 
     def _name(self, done: Callable[[OSError | None], None]) -> None:
         """Flush the directory to make a rename durable. Only one such flush may be in flight."""
         self._is_renaming = True
         try:
-            self._folder.disk.start_flush_dir(self._folder.path, done)
+            self._disk.start_flush_dir(self._directory, done)
         except OSError as error:
             done(error)
 
@@ -179,25 +178,23 @@ class ReplicatedSnapshots:
 
         The caller must close the file. It stays readable when a newer snapshot replaces it.
         """
-        path = self._folder.snapshot_path(NUMBER)
-        if self._is_renaming or not self._folder.disk.exists(path):
+        path = self._path
+        if self._is_renaming or not self._disk.exists(path):
             return None
-        file = self._folder.disk.open_readonly(path)
+        file = self._disk.open_readonly(path)
         header = file.pread(frames.FRAME_HEADER_BYTES, frames.HEADER_BYTES)
         return frames.lsn_of(header), file
 
     def create_fetched(self) -> File:
         """Create an empty file to receive another node's snapshot. Raises OSError."""
-        path = _fetched_path(self._folder)
-        if self._folder.disk.exists(path):
-            self._folder.disk.remove(path)
-        return self._folder.disk.open(path, create=True)
+        path = self._fetched_path
+        if self._disk.exists(path):
+            self._disk.remove(path)
+        return self._disk.open(path, create=True)
 
     def read_fetched(self) -> Image:
         """Load the complete, flushed fetched file. Blocks. Raises `CorruptStore`, `UnknownFormat` or OSError."""
-        image = Image(snapshot_number=NUMBER)
-        load_snapshot(self._folder, image, _fetched_path(self._folder))
-        return image
+        return load_snapshot(self._disk, self._fetched_path)
 
     def take_fetched(self, image: Image, done: Callable[[OSError | None], None]) -> None:
         """Make the fetched file the current snapshot, abandoning any in progress. Calls `done` when durable."""
@@ -208,7 +205,7 @@ class ReplicatedSnapshots:
             done(error)
 
         try:
-            self._folder.disk.rename(_fetched_path(self._folder), self._folder.snapshot_path(NUMBER))
+            self._disk.rename(self._fetched_path, self._path)
         except OSError as error:
             self._scheduler.call_soon(done, error)
             return

@@ -6,18 +6,20 @@ complete and durable when `done(None)` is called. It keeps its temporary name un
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 
 import msgpack
 
 from storage.io.clock import Scheduler
+from storage.io.disk import Disk
 from txn.store import frames
 from txn.store.core.ops import Record, Value
 from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
-from txn.store.files import Directory
 
+UNFINISHED = ".new"
 Written = Callable[[OSError | None], None]
 
 
@@ -26,17 +28,16 @@ class SnapshotFile:
 
     def __init__(
         self,
-        folder: Directory,
+        disk: Disk,
+        path: str,
         scheduler: Scheduler,
         options: Options,
         state: State,
-        number: int,
         *,
         lsn: int,
         next_sequence: int,
         without: Sequence[Batch] = (),
         note: Value = None,
-        all_taken: Callable[[], None],
         done: Written,
     ) -> None:
         """Start writing the current state.
@@ -46,22 +47,22 @@ class SnapshotFile:
             next_sequence: The sequence counter at that lsn.
             without: The most recent batches, whose effects are excluded; see `State.freeze`.
             note: Opaque data of the owner, stored with the snapshot.
-            all_taken: Called when all records have been read from the state.
             done: Called with None when the file is durable, or with the error.
         """
-        self.number = number
         self.lsn = lsn
         self.next_sequence = next_sequence
         self.note = note
-        self.end = frames.HEADER_BYTES
+        self.end = 0
         self.records = 0
-        self.file = folder.create(folder.snapshot_path(number), frames.SNAPSHOT, number)
-        self._folder = folder
+        if disk.exists(path + UNFINISHED):
+            disk.remove(path + UNFINISHED)
+        self.file = disk.open(path + UNFINISHED, create=True)
+        self._disk = disk
+        self._path = path
         self._scheduler = scheduler
         self._options = options
         self._state = state
         self._view = state.freeze(without)
-        self._all_taken = all_taken
         self._done = done
         self._backlog: deque[tuple[str, Record]] = deque()
         self._is_frozen = True
@@ -74,12 +75,13 @@ class SnapshotFile:
         if not self._is_over:
             self._end()
             self.file.close()
-            self._folder.give_up(self._folder.snapshot_path(self.number))
+            with contextlib.suppress(OSError):  # Otherwise the next start removes it.
+                self._disk.remove(self._path + UNFINISHED)
 
     def finish(self) -> None:
         """Rename the file after `done`. The caller must flush the directory. Raises OSError."""
         self.file.close()
-        self._folder.finish(self._folder.snapshot_path(self.number))
+        self._disk.rename(self._path + UNFINISHED, self._path)
 
     def _write_some(self) -> None:
         """Write the next chunk of records and schedule the following step."""
@@ -111,18 +113,16 @@ class SnapshotFile:
 
     def _write_end(self) -> None:
         self._release()
-        self._all_taken()
-        end = [self.records, self.next_sequence]
-        if self.note is not None:
-            end.append(self.note)
         try:
-            self._write_frame(frames.END, msgpack.packb(end))
-            self._folder.disk.start_flush(self.file, self._flushed)
+            self._write_frame(frames.END, msgpack.packb([self.records, self.next_sequence, self.note]))
+            self._disk.start_flush(self.file, self._flushed)
         except OSError as error:
             self._done(error)
 
     def _write_frame(self, kind: int, payload: bytes) -> None:
-        header = frames.encode_frame_header(self.number, self.end, kind, self.lsn, self.lsn, payload)
+        if not self.end:
+            self.end = self.file.pwritev([frames.HEADER], 0)
+        header = frames.encode_frame_header(self.end, kind, self.lsn, payload)
         self.end += self.file.pwritev([header, payload], self.end)
 
     def _flushed(self, error: OSError | None) -> None:

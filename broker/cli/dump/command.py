@@ -27,7 +27,7 @@ _SEGMENT_MAGIC = b"SEALOGSG"
 _SIDECAR_MAGIC = b"SEALOGST"
 _METADATA = "metadata"
 """DIR/metadata stands for the cluster metadata, as of the end of its log."""
-_METADATA_FILE = re.compile(r"(log|snapshot)-\d{10}")
+_METADATA_FILE = re.compile(r"snapshot-\d{10}")
 
 
 @click.command()

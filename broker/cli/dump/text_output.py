@@ -138,15 +138,11 @@ def _outcomes(item: Item) -> str:
 
 
 def _metadata(item: Item) -> str:
-    return f"{item['path']}: {item['file']} {item['number']} of the metadata store"
+    return f"{item['path']}: snapshot of the metadata store"
 
 
 def _put(item: Item) -> str:
     return f"  @{item['position']} {item['lsn']} put {json.dumps(item['key'])} {json.dumps(item['value'])}"
-
-
-def _delete(item: Item) -> str:
-    return f"  @{item['position']} {item['lsn']} delete {json.dumps(item['key'])}"
 
 
 def _problem(item: Item) -> str:
@@ -162,6 +158,5 @@ _LINES = {
     "outcomes": _outcomes,
     "metadata": _metadata,
     "put": _put,
-    "delete": _delete,
     "problem": _problem,
 }

@@ -34,9 +34,7 @@ from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.segment_file import Segment
 from txn import keys
-from txn.store.files import Directory
-from txn.store.loading import Image, load_snapshot
-from txn.store.replicated_snapshots import NUMBER
+from txn.store.replicated_snapshots import read_newest
 
 _READ_BYTES: Final = 4 << 20
 
@@ -83,11 +81,7 @@ class Metadata:
     """
 
     def __init__(self, disk: Disk) -> None:
-        image = Image()
-        folder = Directory(disk, METADATA_DIRECTORY)
-        if disk.exists(folder.snapshot_path(NUMBER)):
-            image.snapshot_number = NUMBER
-            load_snapshot(folder, image)
+        image = read_newest(disk, METADATA_DIRECTORY)
         self.snapshot_lsn = self.last_index = image.lsn
         self.snapshot_term = self.last_term = 0
         self.next_sequence = image.next_sequence

@@ -23,7 +23,7 @@ from raftish.tasks import completion
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk import Disk, File
 from txn.store import CorruptStore, UnknownFormat
-from txn.store.loading import Image
+from txn.store.frames import Image
 from txn.store.replicated_snapshots import ReplicatedSnapshots
 
 KEEP_OPEN_MS: Final = 30_000

@@ -35,7 +35,7 @@ from raftish.tasks import Task, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.store import Diverged, MetaStore, NotLeading, Options, Schema, StoreFailed, TryAgain
-from txn.store.loading import Image
+from txn.store.frames import Image
 from txn.store.replicated import Replicated
 
 METADATA_GROUP: Final = 2

@@ -315,7 +315,7 @@ def test_transaction_aborts_when_the_shard_loses_its_record(protocol, error):
         scene.cluster.advance(500)  # The first transaction's resolution must not be waiting for a flush.
         scene.stall_coordinator_flushes()
         scene.write(PARTITIONS[:1])
-        scene.cluster.advance(20)
+        scene.cluster.advance(30)  # The range flushes after its linger time.
         scene.reboot(*scene.cluster.names)
         return scene.commit(PARTITIONS[-1])
 

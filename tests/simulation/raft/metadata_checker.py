@@ -201,42 +201,21 @@ class Checker:
 class Watcher:
     """Checks the events of one watch on one node against the model."""
 
-    def __init__(self, checker, node, group, **what):
+    def __init__(self, checker, node, group, prefix):
         self.checker = checker
         self.node = node
         self.group = group
-        self.what = what
+        self.prefix = prefix
         self.lsn = None
         """The position up to which events were delivered."""
         self._entries = {}
         self._restores = checker.node_restores(node)
-        self.watch = group.store.watch(self._listen, **what)
-
-    def _covers(self, key):
-        if "key" in self.what:
-            return key == self.what["key"]
-        return key.startswith(self.what.get("prefix", "/i/"))
-
-    def _place(self, key, record):
-        """Return the record's position in the watched index range, or None if it is outside."""
-        if record is None:
-            return None
-        place = index_key(key, record[0])
-        _, low, high = self.what["index"]
-        return place if place is not None and low <= place < high else None
+        self.watch = group.store.watch(self._listen, prefix=prefix)
 
     def _expected(self, lsn):
-        """Return the watched changes of batch `lsn` as {key: (old, new, old position, new position)}."""
-        found = {}
-        for key, (old, new) in self.checker.naive.changes[lsn].items():
-            if self._covers(key):
-                places = (None, None)
-                if "index" in self.what:
-                    places = (self._place(key, old), self._place(key, new))
-                    if places == (None, None):
-                        continue
-                found[key] = (old, new, *places)
-        return found
+        """Return the watched changes of batch `lsn` as {key: (old, new)}."""
+        changes = self.checker.naive.changes[lsn]
+        return {key: (old, new) for key, (old, new) in changes.items() if key.startswith(self.prefix)}
 
     def _listen(self, events):
         self.checker.counts["events"] += len(events)
@@ -249,7 +228,7 @@ class Watcher:
             old = None if event.old is None else tuple(event.old)
             new = None if event.new is None else tuple(event.new)
             require(event.key not in batch, "batch", event.lsn, "tells", event.key, "twice")
-            batch[event.key] = (old, new, event.old_index_key, event.new_index_key)
+            batch[event.key] = (old, new)
             following = events[position + 1] if position + 1 < len(events) else None
             if following is None or isinstance(following, Snapshot) or following.lsn != event.lsn:
                 self._check_gap(event.lsn)
@@ -271,11 +250,8 @@ class Watcher:
         self._restores = restores
         self.lsn = event.lsn
         contents = self.checker.naive.at[event.lsn]
-        expected = [(key, record, None) for key, record in sorted(contents.items()) if self._covers(key)]
-        if "index" in self.what:
-            expected = [(key, record, self._place(key, record)) for key, record, _ in expected]
-            expected = sorted((e for e in expected if e[2] is not None), key=lambda e: (e[2], e[0]))
-        told = [(entry.key, tuple(entry.record), entry.index_key) for entry in event.entries]
+        expected = [(key, record) for key, record in sorted(contents.items()) if key.startswith(self.prefix)]
+        told = [(entry.key, tuple(entry.record)) for entry in event.entries]
         require(told == expected, "node", self.node, "tells as of", event.lsn, told, "not", expected)
 
     def _check_gap(self, lsn):

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
 from tests.support.fault_points import fault_point
-from txn.store import leading
+from txn.store import Entry, Replicated, Snapshot, leading
 from txn.store.core.errors import BatchLost
 from txn.store.core.indexes import SecondaryIndex
 from txn.store.core.state import State
@@ -18,7 +18,9 @@ from txn.store.snapshot_file import SnapshotFile
 
 def keeps_uncommitted_batches():
     """A leader that steps down does not roll back its uncommitted batches."""
-    return patch.object(*fault_point("metadata.roll-back"), lambda self: self._uncommitted.clear())
+    return patch.object(
+        *fault_point("metadata.roll-back"), lambda self: self._leading and self._uncommitted.clear()
+    )
 
 
 def rolls_back_oldest_first():
@@ -64,11 +66,14 @@ def does_not_roll_back_indexes():
 
 
 def watches_lost_at_a_restore():
-    return patch.object(Watches, "restart", lambda self, settled: None)
+    return patch.object(Watches, "restart", lambda self: None)
 
 
 def watches_start_from_uncommitted_state():
-    return patch.object(LeaderJournal, "unpublished", property(lambda self: ()))
+    def mutant(self, prefix):
+        return Snapshot(self._state.lsn, tuple(Entry(*one) for one in self._state.scan(prefix, None, None)))
+
+    return patch.object(Replicated, "_committed_under", mutant)
 
 
 def leads_before_it_has_caught_up():

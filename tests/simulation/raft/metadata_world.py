@@ -46,7 +46,6 @@ OPTIONS = Options(
     snapshot_step_records=5,
     snapshot_step_bytes=300,
     snapshot_pause_ms=1,
-    allocate_bytes=1000,
 )
 LIMITS = LogLimits(part_bytes=1000, keep_bytes=500)
 SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
@@ -328,16 +327,8 @@ class World:
         node.meta.confirm(lambda error: self.checker.read(key, record, floor) if error is None else None)
 
     def watch(self, node):
-        low = self.rng.randrange(3)
-        what = self.rng.choice(
-            (
-                {"prefix": ""},
-                {"prefix": "/i/"},
-                {"key": self.rng.choice(KEYS)},
-                {"index": ("n", (low,), (low + 2,))},
-            )
-        )
-        node.watchers.append(Watcher(self.checker, node.name, node.meta, **what))
+        prefix = self.rng.choice(("", "/i/", "/q/", self.rng.choice(KEYS)))
+        node.watchers.append(Watcher(self.checker, node.name, node.meta, prefix))
 
     def use(self, node, action):
         with contextlib.suppress(NotLeader, NotNow, ChangeRefused, GroupFailed):

@@ -1,4 +1,4 @@
-"""A store's static configuration: indexes, sharding rule and limits."""
+"""A store's static configuration: indexes and limits."""
 
 from __future__ import annotations
 
@@ -24,22 +24,11 @@ class IndexSpec:
     key_of: Callable[[str, Value], IndexKey | None]
 
 
-def whole_store(key: str) -> str:
-    """The default sharding rule, which puts all keys in one partition."""
-    return ""
-
-
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """The indexes and sharding rule of a store. The owner declares them at startup; they are not stored.
-
-    `partition_of(key)` names the key's partition. Keys of one partition stay on one shard, so a batch within one
-    partition remains atomic when the store is sharded. The owner is responsible for keeping batches within a
-    partition: the store exposes the rule as `MetaStore.partition_of` but does not enforce it.
-    """
+    """The indexes of a store. The owner declares them at startup; they are not stored."""
 
     indexes: Mapping[str, IndexSpec] = field(default_factory=dict)
-    partition_of: Callable[[str], str] = whole_store
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +38,6 @@ class Options:
     max_batch_bytes: int = 16 * 1024 * 1024
     max_key_bytes: int = 4096
     max_value_bytes: int = 4 * 1024 * 1024
-    flush_linger_ms: float = 20
-    """How long a batch that no caller waits for may stay unflushed."""
-    written_is_durable: bool = False
-    """Make `when_written` wait for durability. Needed if another process takes over without this page cache."""
-    mark_idle_ms: float = 1000
-    """After this idle time the log records its durable lsn, so that later damage is not taken for a torn tail."""
-    allocate_bytes: int = 4 * 1024 * 1024
-    """The log file is preallocated in steps of this size."""
     snapshot_log_bytes: int = 64 * 1024 * 1024
     """A snapshot is due when the log since the last one exceeds both this size and that snapshot's size."""
     snapshot_step_records: int = 100
@@ -71,7 +52,6 @@ class Options:
             "max_batch_bytes",
             "max_key_bytes",
             "max_value_bytes",
-            "allocate_bytes",
             "snapshot_log_bytes",
         ):
             if getattr(self, name) <= 0:

@@ -2,15 +2,13 @@
 
 import pytest
 
-from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
+from tests.unit.txn.store.node import Leader
 from txn.core.id_blocks import IdBlocks
-from txn.store import MetaStore, Schema, TryAgain
+from txn.store import MetaStore, TryAgain
 
 
 def test_block_that_the_store_refused_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    scheduler = SimScheduler()
-    store, _ = MetaStore.open(SimDisk(scheduler), "meta", Schema(), scheduler)
+    store = Leader().store
     ids = IdBlocks(store, "/ids")
 
     def refuse(ops: object) -> None:

@@ -7,6 +7,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from broker.metadata.data_directory import make_dir_durable
+from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup, Role
+from broker.replicas.raft.peer_directory import peer_endpoint
+from broker.replicas.raft.raft_log import LogLimits
+from raftish.core.config import Config
+from raftish.core.membership import Membership
+from raftish.host.host import Host
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from txn.store import (
@@ -25,7 +33,6 @@ from txn.store import (
     Put,
     PutSequential,
     Record,
-    RecoveryReport,
     Schema,
     Snapshot,
 )
@@ -40,14 +47,19 @@ def index_key(key: str, value: Any) -> tuple[Any, ...] | None:
 SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
 
 OPTIONS = Options(
-    allocate_bytes=3000,
     snapshot_log_bytes=1000,
     snapshot_step_records=3,
     snapshot_step_bytes=120,
-    flush_linger_ms=20,
-    mark_idle_ms=50,
 )
-"""Small limits, so that a short run covers snapshots, several log files and file growth."""
+"""Small limits, so that a short run covers snapshots."""
+LIMITS = LogLimits(part_bytes=1500, keep_bytes=500)
+
+
+class _NoNetwork:
+    def send(self, peer: int, messages: object) -> None:
+        raise AssertionError("a single-node group sends no messages")
+
+    send_beats = send
 
 
 @dataclass
@@ -100,19 +112,17 @@ class Model:
 class Mirror:
     """Rebuilds state from a watch, and asserts that its events are consistent."""
 
-    def __init__(self, store: MetaStore, **what: Any) -> None:
+    def __init__(self, store: MetaStore, prefix: str) -> None:
+        self.prefix = prefix
         self.records: dict[str, Record] = {}
-        self.entries: dict[str, Any] = {}
-        self._indexed = "index" in what
         self._lsn = -1
-        self.watch = store.watch(self._listen, **what)
+        self.watch = store.watch(self._listen, prefix=prefix)
 
     def _listen(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, Snapshot):
                 assert self._lsn == -1, "a second snapshot"
                 self.records = {entry.key: entry.record for entry in event.entries}
-                self.entries = {entry.key: entry.index_key for entry in event.entries}
             else:
                 assert self._lsn != -1, "no snapshot before the first change"
                 self._follow(event)
@@ -121,13 +131,6 @@ class Mirror:
 
     def _follow(self, change: Change) -> None:
         before, after = change.old, change.new
-        if self._indexed:
-            assert self.entries.get(change.key) == change.old_index_key
-            self.entries.pop(change.key, None)
-            if change.new_index_key is not None:
-                self.entries[change.key] = change.new_index_key
-            before = before if change.old_index_key is not None else None
-            after = after if change.new_index_key is not None else None
         assert self.records.get(change.key) == before
         self.records.pop(change.key, None)
         if after is not None:
@@ -136,38 +139,62 @@ class Mirror:
 
 
 class Pair:
-    """A store and its model. The store runs on a simulated disk and in virtual time."""
+    """A store in a Raft group of one, and its model, in which control entries take an LSN too but change nothing."""
 
     def __init__(self, seed: int = 0) -> None:
         self.seed = seed
         self.model = Model()
         self.durable_lsn = 0
         """Acknowledged by `when_durable`."""
-        self.written_lsn = 0
-        """Acknowledged by `when_written`."""
         self._floor = 0
         """The LSN that the next `open` must recover at least."""
         self.scheduler = SimScheduler(seed=seed)
         self.disk = SimDisk(self.scheduler)
-        self.mirrors: list[tuple[Mirror, dict[str, Any]]] = []
+        self.mirrors: list[Mirror] = []
         self.store: MetaStore
-        self.report: RecoveryReport
 
     def open(self) -> None:
         self.disk.flush_delay_ms = 0
-        self.store, self.report = MetaStore.open(self.disk, "a/meta", SCHEMA, self.scheduler, OPTIONS)
+        make_dir_durable(self.disk, "a")
+        hard_states = HardStateTable(self.disk, self.scheduler, "a/hard-states")
+        if METADATA_GROUP not in hard_states:
+            hard_states.add(METADATA_GROUP, 0)
+        self.host = Host(1, Config(), self.scheduler, hard_states, _NoNetwork(), random.Random(1).random)
+        failures: list[Exception] = []
+        self.group = MetadataGroup(
+            1,
+            self.disk,
+            self.scheduler,
+            "a/meta",
+            SCHEMA,
+            rpc=peer_endpoint(1, _NoNetwork(), self.scheduler, 1),
+            on_lead=lambda store, term: None,
+            on_follow=lambda: None,
+            fatal=failures.append,
+            options=OPTIONS,
+            limits=LIMITS,
+        )
+        self.group.join(self.host, hard_states.state(METADATA_GROUP), Membership(frozenset({1})))
+        self.scheduler.run_until(lambda: self.group.role is Role.LEADING or bool(failures))
+        assert not failures
         self.disk.flush_delay_ms = 3
+        self.store = self.group.store
         self.mirrors = []
-        lsn = self.report.lsn
-        assert lsn >= self._floor, f"batch {self._floor} was promised, recovered up to {lsn}"
-        assert lsn <= self.model.lsn
-        self.model.roll_back(lsn)
-        self.durable_lsn = self.written_lsn = self._floor = lsn
+        # The first entry of the new term follows the recovered log.
+        found = self.group.replicated.applied_lsn - 1
+        assert found >= self._floor, f"batch {self._floor} was promised, recovered up to {found}"
+        assert found <= self.model.lsn
+        self.model.roll_back(found)
+        self._pass()
+        self.durable_lsn = self._floor = self.model.lsn
         self.check()
+
+    def _pass(self) -> None:
+        self.model.history.append(self.model.history[-1])
 
     def crash(self, seed: int, keep: str = "random") -> None:
         """Cut the power. Call `open` afterwards."""
-        self._floor = self.written_lsn = self.durable_lsn
+        self._floor = self.durable_lsn
         self.scheduler = SimScheduler(seed=seed)
         self.disk = self.disk.crash(seed, keep=keep, scheduler=self.scheduler)
 
@@ -175,24 +202,30 @@ class Pair:
         """Kill the process, which keeps all written data. Call `open` afterwards."""
         self.scheduler = SimScheduler(seed=self.seed)
         self.disk = self.disk.kill(self.scheduler)
-        self._floor = max(self.durable_lsn, self.written_lsn)
+        self._floor = self.durable_lsn
 
     def restart(self) -> None:
         """Close the store cleanly and reopen it."""
-        self.store.close()
-        self.scheduler.run_until_idle()
+        self.wait_durable(self.store.lsn)
+        self.scheduler.run_until(lambda: self.durable_lsn >= self.store.lsn)
         self._floor = self.model.lsn
+        self.host.close()
+        self.group.close()
+        self.scheduler.run_until_idle()
         self.open()
-        assert self.report.torn is None
 
     def apply(self, ops: Sequence[Op]) -> int:
+        before, known = self.model.lsn, self.store.lsn
         expected = self.model.apply(ops)
+        if expected == before:
+            # A batch without effect gets the LSN of the last batch, which control entries may follow.
+            expected = known
         try:
             outcome: int | tuple[str, int] = self.store.apply(ops).lsn
         except Conflict as conflict:
             outcome = (conflict.key, conflict.actual)
         assert outcome == expected
-        return self.model.lsn
+        return self.store.lsn
 
     def wait_durable(self, lsn: int) -> None:
         def durable(error: Exception | None) -> None:
@@ -202,15 +235,6 @@ class Pair:
 
         self.store.when_durable(lsn, durable)
 
-    def wait_written(self) -> None:
-        lsn = self.store.lsn
-
-        def written(error: Exception | None) -> None:
-            assert error is None
-            self.written_lsn = max(self.written_lsn, lsn)
-
-        self.store.when_written(written)
-
     def check(self) -> None:
         """Assert that the store equals the model."""
         contents = self.model.contents
@@ -218,22 +242,16 @@ class Pair:
         assert [key for key, _ in self.store.scan("/i/")] == sorted(
             k for k in contents if k.startswith("/i/")
         )
-        assert self.store.lsn == self.model.lsn
+        assert self.store.lsn <= self.model.lsn
         assert len(self.store) == len(contents)
         expected = [(index_key(k, v), k) for k, (v, _) in contents.items() if k.startswith("/i/")]
         assert list(self.store.scan_index("n")) == sorted(pair for pair in expected if pair[0] is not None)
 
     def check_mirrors(self) -> None:
         """Assert that the mirrors equal the store. No watch events may be pending."""
-        for mirror, what in self.mirrors:
-            if "index" in what:
-                expected = {k: i for i, k in self.store.scan_index(*what["index"])}
-                assert mirror.entries == expected
-            elif "key" in what:
-                record = self.store.get(what["key"])
-                assert mirror.records == ({} if record is None else {what["key"]: record})
-            else:
-                assert mirror.records == dict(self.store.scan(what["prefix"]))
+        if self.store.durable_lsn >= self.store.lsn:
+            for mirror in self.mirrors:
+                assert mirror.records == dict(self.store.scan(mirror.prefix))
 
 
 KEYS = [f"/i/{n}" for n in range(6)] + [f"/k/{n}" for n in range(6)]

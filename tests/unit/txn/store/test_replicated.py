@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import msgpack
 import pytest
 
-from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
+from tests.unit.txn.store.node import Node
 from txn.store import (
     ABSENT,
     BatchLost,
@@ -20,75 +18,16 @@ from txn.store import (
     Diverged,
     Entry,
     Event,
-    IndexSpec,
-    MetaStore,
     NotLeading,
-    Options,
     OutcomeUnknown,
     Put,
     PutSequential,
     Record,
-    Replicated,
-    Schema,
     Snapshot,
     StoreFailed,
     TryAgain,
 )
-from txn.store.loading import Image
-
-SCHEMA = Schema(indexes={"at": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)})
-OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
-
-
-class Node:
-    """A node that is also its own `Proposer`: proposals are appended to `log`."""
-
-    def __init__(self, disk: SimDisk | None = None) -> None:
-        self.scheduler = SimScheduler()
-        self.disk = disk or SimDisk(self.scheduler)
-        self.disk.scheduler = self.scheduler
-        self.replicated = Replicated.open(self.disk, "m", SCHEMA, self.scheduler, OPTIONS)
-        self.view = self.replicated.view
-        self.log: dict[int, tuple[bytes, Callable[[], None]]] = {}
-        self.last = self.replicated.applied_lsn
-        self.refusal: Exception | None = None
-        self.outcomes: list[Any] = []
-
-    def next_lsn(self) -> int:
-        return self.last + 1
-
-    def flush_now(self):
-        """No-op: this proposer never delays proposals."""
-
-    def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        if self.refusal is not None:
-            raise self.refusal
-        self.last += 1
-        self.log[self.last] = (payload, lost)
-        return self.last
-
-    def lead(self) -> MetaStore:
-        """Become leader, after the first entry of the new term."""
-        self.last += 1
-        self.replicated.passed(self.last, own=False)
-        return self.replicated.lead(self)
-
-    def commit(self, upto: int) -> None:
-        for lsn in sorted(self.log):
-            if self.replicated.applied_lsn < lsn <= upto:
-                self.replicated.committed(lsn, self.log[lsn][0], own=True)
-
-    def tell(self, name: str) -> Callable[[Exception | None], None]:
-        return lambda error: self.outcomes.append((name, type(error)))
-
-    def told(self) -> list[Any]:
-        self.scheduler.run_ready()
-        outcomes, self.outcomes = self.outcomes, []
-        return outcomes
-
-    def contents(self) -> dict[str, tuple[Any, int]]:
-        return {key: tuple(record) for key, record in self.view.scan("")}
-
+from txn.store.frames import Image
 
 OK = type(None)
 
@@ -109,7 +48,6 @@ def test_leader_applies_at_once_and_reports_committed_batches_as_durable() -> No
         store.apply([Check("/a", first.lsn)])
     for lsn in (second.lsn, first.lsn):
         store.when_durable(lsn, node.tell(str(lsn)))
-    store.when_written(node.tell("written"))
     with pytest.raises(ValueError, match="has not been given"):
         store.when_durable(4, node.tell("never"))
     assert node.told() == []
@@ -117,7 +55,7 @@ def test_leader_applies_at_once_and_reports_committed_batches_as_durable() -> No
     node.commit(2)
     assert node.told() == [("2", OK)]
     node.commit(3)
-    assert node.told() == [("3", OK), ("written", OK)]
+    assert node.told() == [("3", OK)]
     assert store.durable_lsn == 3
 
 
@@ -158,14 +96,13 @@ def test_waiters_of_a_deposed_leader_get_an_unknown_outcome() -> None:
     for value in range(4):
         lsn = store.apply([Put("/a", value)]).lsn
         store.when_durable(lsn, node.tell(str(lsn)))
-    store.when_failed(node.tell("failed"))
     node.commit(2)
     node.replicated.follow(None)
     # In the same event-loop iteration, Raft truncated the log from that index.
     for lsn in (5, 4):
         node.log[lsn][1]()
     assert node.outcomes == [], "the store's owner is stopped first"
-    expected = [("2", OK), ("3", OutcomeUnknown), ("4", BatchLost), ("5", BatchLost), ("failed", NotLeading)]
+    expected = [("2", OK), ("3", OutcomeUnknown), ("4", BatchLost), ("5", BatchLost)]
     assert node.told() == expected
     assert isinstance(store.failure, NotLeading)
     assert issubclass(OutcomeUnknown, StoreFailed)
@@ -236,31 +173,24 @@ def test_watches_report_committed_changes_on_the_leader_too() -> None:
     node.commit(2)
     store.apply([Put("/i/a", 5), Delete("/k"), Put("/i/b", 2)])
     calls: dict[str, list[Event]] = {}
-    for name, what in {"p": {"prefix": ""}, "k": {"key": "/k"}, "i": {"index": ("at", (1,), (3,))}}.items():
-        store.watch(calls.setdefault(name, []).extend, **what)  # type: ignore[arg-type]
+    for name, prefix in {"p": "", "k": "/k"}.items():
+        store.watch(calls.setdefault(name, []).extend, prefix=prefix)
     node.scheduler.run_ready()
     a, k = Record(1, 2), Record(1, 2)
     assert calls["p"] == [Snapshot(2, (Entry("/i/a", a), Entry("/k", k)))]
     assert calls["k"] == [Snapshot(2, (Entry("/k", k),))]
-    assert calls["i"] == [Snapshot(2, (Entry("/i/a", a, (1,)),))]
     node.commit(3)
     store.apply([Put("/k", "never")])
     node.replicated.follow(None)
     node.scheduler.run_ready()
     assert calls["k"][1:] == [Change(3, "/k", k, None)]
-    assert calls["i"][1:] == [
-        Change(3, "/i/a", a, Record(5, 3), (1,), None),
-        Change(3, "/i/b", None, Record(2, 3), None, (2,)),
-    ]
     assert len(calls["p"]) == 4
 
 
 def test_watches_get_a_new_snapshot_after_a_restore() -> None:
     node = Node()
     calls: list[Event] = []
-    index: list[Event] = []
     node.view.watch(calls.extend, prefix="/a")
-    node.view.watch(index.extend, index=("at", None, None))
     node.replicated.committed(1, payload(1, ["/a", 1, "/i/x", 1]), own=False)
     node.view.when_durable(8, node.tell("8"))
     image = Image(records={"/a2": Record(7, 9), "/i/y": Record(3, 4)}, lsn=9, next_sequence=4, note=["n"])
@@ -274,7 +204,7 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
         Change(10, "/a3", None, Record(1, 10)),
         Change(10, "/a2", Record(7, 9), None),
     ]
-    assert index[-1] == Snapshot(9, (Entry("/i/y", Record(3, 4), (3,)),))
+    assert list(node.view.scan_index("at")) == [((3,), "/i/y")]
     assert node.replicated.note == ["n"]
     assert node.replicated.applied_lsn == 10
 
@@ -313,33 +243,10 @@ def test_failed_snapshot_is_abandoned_and_the_old_one_stays() -> None:
         node.disk.fail(kind, "snapshot")
         node.replicated.snapshot([2])
         node.scheduler.run_until_idle()
-        assert node.view.stats().snapshot_error is not None, kind
+        assert node.replicated.snapshots.last_error is not None, kind
         assert Node(node.disk.kill()).contents() == {"/a": (1, 1)}
         node = Node(node.disk.kill())
         node.replicated.committed(2, payload(1, ["/a", 2]), own=False)
-
-
-def test_closing_a_leaders_store_waits_for_pending_batches() -> None:
-    node = Node()
-    store = node.lead()
-    store.apply([Put("/a", 1)])
-    store.close(node.tell("closed"))
-    with pytest.raises(StoreFailed):
-        store.apply([Put("/a", 2)])
-    assert node.told() == []
-    node.commit(2)
-    assert node.told() == [("closed", OK)]
-    assert store.closed
-    assert not node.view.closed
-
-
-def test_close_reports_the_error_if_the_commit_is_unknown() -> None:
-    node = Node()
-    store = node.lead()
-    store.apply([Put("/a", 1)])
-    store.close(node.tell("closed"))
-    node.replicated.follow(2)
-    assert node.told() == [("closed", NotLeading)]
 
 
 def test_node_failure_fails_its_stores() -> None:
@@ -347,10 +254,9 @@ def test_node_failure_fails_its_stores() -> None:
     store = node.lead()
     lsn = store.apply([Put("/a", 1)]).lsn
     store.when_durable(lsn, node.tell("durable"))
-    node.view.when_failed(node.tell("view"))
     node.view.when_durable(99, node.tell("99"))
     node.replicated.fail(StoreFailed("the disk is gone"))
-    assert sorted(node.told()) == [("99", StoreFailed), ("durable", OutcomeUnknown), ("view", StoreFailed)]
+    assert sorted(node.told()) == [("99", StoreFailed), ("durable", OutcomeUnknown)]
     with pytest.raises(StoreFailed, match="the disk is gone"):
         node.view.apply([Put("/a", 1)])
     node.view.when_durable(99, node.tell("later"))

@@ -13,8 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from storage.io.real_disk import RealDisk
-from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
+from tests.unit.txn.store.node import Leader
 from txn.store import (
     ABSENT,
     Check,
@@ -28,23 +27,19 @@ from txn.store import (
     Options,
     Put,
     PutSequential,
+    Replicated,
     Schema,
 )
 from txn.store.core.ops import Applied
 
 SCHEMA = Schema(
     indexes={"n": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)},
-    partition_of=lambda key: key.split("/")[1],
 )
 OPTIONS = Options(max_key_bytes=64, max_value_bytes=1000, max_batch_bytes=3000)
 
 
-def open_store(disk: SimDisk, options: Options = OPTIONS) -> MetaStore:
-    return MetaStore.open(disk, "meta", SCHEMA, disk.scheduler, options)[0]
-
-
 def fresh() -> MetaStore:
-    return open_store(SimDisk(SimScheduler()))
+    return Leader(None, OPTIONS, SCHEMA).store
 
 
 def test_get_scan_count_and_index() -> None:
@@ -57,13 +52,6 @@ def test_get_scan_count_and_index() -> None:
     assert list(store.scan_index("n", low=(3,))) == [((9,), "/i/a")]
     assert store.count("/i/") == 2
     assert len(store) == 3
-
-
-def test_partition_of_follows_the_schema_and_does_not_restrict_batches() -> None:
-    store = fresh()
-    assert store.partition_of("/i/a") == "i"
-    store.apply([Put("/i/a", 1), Put("/other/a", 1)])
-    assert MetaStore.open(SimDisk(SimScheduler()), "m", Schema(), SimScheduler())[0].partition_of("/x") == ""
 
 
 plain = st.recursive(
@@ -88,18 +76,14 @@ plain = st.recursive(
 @settings(max_examples=60)
 @given(values=st.lists(plain, min_size=1, max_size=6), snapshot=st.booleans())
 def test_values_round_trip(values: list[Any], snapshot: bool) -> None:
-    scheduler = SimScheduler()
-    disk = SimDisk(scheduler)
-    options = Options(allocate_bytes=4096, snapshot_log_bytes=1 if snapshot else 10**9)
-    store, _ = MetaStore.open(disk, "meta", Schema(), scheduler, options)
-    store.apply([Put(f"/{number}", value) for number, value in enumerate(values)])
-    scheduler.run_until_idle()
-    assert store.stats().snapshots == snapshot
-    expected = dict(store.scan(""))
-    store.close()
-    scheduler.run_until_idle()
-    again, _ = MetaStore.open(disk, "meta", Schema(), scheduler, options)
-    found = dict(again.scan(""))
+    node = Leader()
+    node.apply(*(Put(f"/{number}", value) for number, value in enumerate(values)))
+    expected = dict(node.store.scan(""))
+    if snapshot:
+        node.snapshot()
+    again = node.reopened()
+    again.replicated.committed(1, node.log[1][0], own=False)
+    found = dict(again.view.scan(""))
     assert found == expected
     assert repr(found) == repr(expected)  # 1, 1.0 and True compare equal, so compare the reprs
 
@@ -185,13 +169,14 @@ class TestLimits:
 
 
 def test_a_batch_that_fails_leaves_no_trace_anywhere() -> None:
-    disk = SimDisk(SimScheduler())
-    store = open_store(disk)
+    node = Leader(None, OPTIONS, SCHEMA)
+    store = node.store
     store.apply([Put("/i/a", 1)])
-    disk.scheduler.run_until_idle()
+    node.commit(node.last)
+    node.scheduler.run_until_idle()
     events: list[Any] = []
     store.watch(events.extend, prefix="")
-    changes = disk.changes
+    changes = len(node.log)
     batches: list[list[Op]] = [
         [Put("/i/b", 2), Check("/i/a", ABSENT)],
         [Delete("/i/a"), Put("/i/c", object())],
@@ -200,42 +185,47 @@ def test_a_batch_that_fails_leaves_no_trace_anywhere() -> None:
     for ops in batches:
         with pytest.raises((Conflict, InvalidOperation)):
             store.apply(ops)
-    disk.scheduler.run_until_idle()
+    node.commit(node.last)
+    node.scheduler.run_until_idle()
     assert len(events) == 1
-    assert disk.changes == changes
+    assert len(node.log) == changes
     assert list(store.scan_index("n")) == [((1,), "/i/a")]
 
 
 def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
-    disk = SimDisk(SimScheduler())
-    store = open_store(disk)
+    node = Leader(None, OPTIONS, SCHEMA)
+    store = node.store
     store.apply([Put("/a", 1)])
-    disk.scheduler.run_until_idle()
-    changes = disk.changes
+    node.commit(node.last)
+    node.scheduler.run_until_idle()
+    changes = len(node.log)
     for ops in ([], [Check("/a", 1)], [Delete("/none")], [Put("/b", 1), Delete("/b")]):
         assert store.apply(ops) == Applied(1, ())
-    disk.scheduler.run_until_idle()
-    assert disk.changes == changes
+    node.commit(node.last)
+    node.scheduler.run_until_idle()
+    assert len(node.log) == changes
 
 
 def test_sequence_number_is_consumed_even_if_the_batch_deletes_its_key() -> None:
-    disk = SimDisk(SimScheduler())
-    store = open_store(disk)
+    node = Leader(None, OPTIONS, SCHEMA)
+    store = node.store
     applied = store.apply([PutSequential("/q/", 1), Delete("/q/0000000000000001")])
     assert applied == Applied(1, ("/q/0000000000000001",))
     assert len(store) == 0
-    store.close()
-    store = open_store(disk)
+    node.commit(node.last)
+    node.snapshot()
+    store = node.reopened().store
     assert store.apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000002",)
 
 
 def test_versions_and_sequence_numbers_continue_after_a_restart() -> None:
-    disk = SimDisk(SimScheduler())
-    store = open_store(disk)
+    node = Leader(None, OPTIONS, SCHEMA)
+    store = node.store
     store.apply([Put("/a", 1), PutSequential("/q/", 1)])
     store.apply([Delete("/a"), Delete("/q/0000000000000001")])
-    store.close()
-    store = open_store(disk)
+    node.commit(node.last)
+    node.snapshot()
+    store = node.reopened().store
     assert store.lsn == 2
     assert store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 1)]) == Applied(
         3, ("/q/0000000000000002",)
@@ -267,45 +257,20 @@ class AsyncioScheduler:
         return self._loop.call_later(delay_ms / 1000, callback, *args)
 
 
-async def test_on_a_real_disk_and_loop(tmp_path: Path) -> None:
-    options = Options(
-        allocate_bytes=65536, snapshot_log_bytes=20_000, snapshot_step_records=20, mark_idle_ms=20
+async def test_snapshot_on_a_real_disk_and_loop(tmp_path: Path) -> None:
+    loop = asyncio.get_running_loop()
+    disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
+    node = Leader()
+    replicated = Replicated.open(
+        disk, "meta", SCHEMA, AsyncioScheduler(loop), Options(snapshot_step_records=20)
     )
-
-    async def serve() -> dict[str, Any]:
-        loop = asyncio.get_running_loop()
-        disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
-        store, _ = MetaStore.open(disk, "meta", SCHEMA, AsyncioScheduler(loop), options)
-
-        async def commit(number: int) -> None:
-            for turn in range(20):
-                done = loop.create_future()
-                key = f"/i/{number}" if turn % 2 else f"/k/{number}/{turn}"
-                store.when_durable(store.apply([Put(key, number + turn)]).lsn, done.set_result)
-                assert await done is None
-
-        await asyncio.gather(*(commit(number) for number in range(30)))
-        deadline = loop.time() + 10
-        while not store.stats().snapshots and loop.time() < deadline:
-            await asyncio.sleep(0.01)
-        assert store.stats().snapshots >= 1
-        assert store.stats().flushes < 600
-        contents = dict(store.scan(""))
-        closed = loop.create_future()
-        store.close(closed.set_result)
-        assert await closed is None
-        disk.close()
-        return contents
-
-    expected = await serve()
-
-    async def look() -> dict[str, Any]:
-        loop = asyncio.get_running_loop()
-        disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
-        store, report = MetaStore.open(disk, "meta", SCHEMA, AsyncioScheduler(loop), options)
-        assert report.torn is None
-        store.close()
-        disk.close()
-        return dict(store.scan(""))
-
-    assert await look() == expected
+    for number in range(100):
+        lsn = node.apply(Put(f"/i/{number}", number)).lsn
+        replicated.committed(lsn, node.log[lsn][0], own=False)
+    published = loop.create_future()
+    replicated.snapshots.published = published.set_result
+    replicated.snapshot(None)
+    assert await published == 100
+    again = Replicated.open(disk, "meta", SCHEMA, AsyncioScheduler(loop))
+    assert dict(again.view.scan("")) == dict(node.store.scan(""))
+    disk.close()

@@ -6,35 +6,24 @@ from typing import Any
 
 import pytest
 
-from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
+from tests.unit.txn.store.node import Leader
 from txn.store import (
     Change,
     Delete,
     Entry,
     Event,
-    IndexSpec,
-    MetaStore,
-    Op,
     Put,
     PutSequential,
     Record,
-    Schema,
     Snapshot,
     Watch,
 )
 
-SCHEMA = Schema(indexes={"at": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)})
 
-
-class World:
+class World(Leader):
     def __init__(self) -> None:
-        self.scheduler = SimScheduler()
-        self.store, _ = MetaStore.open(SimDisk(self.scheduler), "meta", SCHEMA, self.scheduler)
+        super().__init__()
         self.calls: list[list[Event]] = []
-
-    def apply(self, *ops: Op) -> None:
-        self.store.apply(ops)
 
     def watch(self, **what: Any) -> Watch:
         return self.store.watch(self.calls.append, **what)
@@ -53,10 +42,10 @@ def world() -> World:
 
 
 def test_watch_on_a_key(world: World) -> None:
-    world.apply(Put("/a", 1), Put("/ab", 2))
-    world.watch(key="/a")
+    world.apply(Put("/a", 1), Put("/b", 2))
+    world.watch(prefix="/a")
     assert world.told() == [[Snapshot(1, (Entry("/a", Record(1, 1)),))]]
-    world.apply(Put("/a", 2), Put("/ab", 3))
+    world.apply(Put("/a", 2), Put("/b", 3))
     world.apply(Put("/b", 1))
     world.apply(Delete("/a"))
     world.apply(Put("/a", 4))
@@ -70,7 +59,7 @@ def test_watch_on_a_key(world: World) -> None:
 
 
 def test_watch_on_a_missing_key(world: World) -> None:
-    world.watch(key="/a")
+    world.watch(prefix="/a")
     assert world.told() == [[Snapshot(0, ())]]
 
 
@@ -117,58 +106,15 @@ def test_one_change_per_key_and_batch(world: World) -> None:
     assert events[1:] == [Change(1, "/a", None, Record(2, 1)), Change(2, "/a", Record(2, 1), Record(3, 2))]
 
 
-def test_index_watch_reports_enter_leave_move_and_update(world: World) -> None:
-    world.apply(Put("/i/in", 5), Put("/i/out", 15), Put("/i/not", None))
-    world.watch(index=("at", (3,), (10,)))
-    assert world.told() == [[Snapshot(1, (Entry("/i/in", Record(5, 1), (5,)),))]]
-    world.apply(Put("/i/out", 9))
-    world.apply(Put("/i/in", 6))
-    world.apply(Put("/i/in", 6))
-    world.apply(Put("/i/in", 10))
-    world.apply(Put("/i/in", 11))
-    world.apply(Put("/i/out", None))
-    world.apply(Put("/i/not", 3))
-    world.apply(Delete("/i/not"))
-    world.apply(Delete("/i/in"))
-    (events,) = world.told()
-    assert events == [
-        Change(2, "/i/out", Record(15, 1), Record(9, 2), None, (9,)),
-        Change(3, "/i/in", Record(5, 1), Record(6, 3), (5,), (6,)),
-        Change(4, "/i/in", Record(6, 3), Record(6, 4), (6,), (6,)),
-        Change(5, "/i/in", Record(6, 4), Record(10, 5), (6,), None),
-        Change(7, "/i/out", Record(9, 2), Record(None, 7), (9,), None),
-        Change(8, "/i/not", Record(None, 1), Record(3, 8), None, (3,)),
-        Change(9, "/i/not", Record(3, 8), None, (3,), None),
-    ]
-
-
-def test_an_index_range_without_bounds(world: World) -> None:
-    world.watch(index=("at", None, None))
-    world.apply(Put("/i/a", 1))
-    assert [len(call) for call in world.told()] == [2]
-
-
-def test_bounds_of_the_wrong_type_affect_only_their_own_watch(world: World) -> None:
-    watch = world.watch(index=("at", ("text",), None))
-    good = world.watch(index=("at", (0,), None))
-    world.apply(Put("/i/a", 1))
-    with pytest.raises(TypeError):
-        world.told()
-    assert watch.cancelled
-    assert not good.cancelled
-    world.apply(Put("/i/a", 2))
-    assert len([e for call in world.told() for e in call if isinstance(e, Change)]) == 2
-
-
 def test_callbacks_never_run_inside_a_call_of_the_store(world: World) -> None:
-    world.watch(key="/a")
+    world.watch(prefix="/a")
     world.apply(Put("/a", 1))
     assert world.calls == []
 
 
 def test_snapshot_is_taken_when_the_watch_is_created(world: World) -> None:
     world.apply(Put("/a", 1))
-    world.watch(key="/a")
+    world.watch(prefix="/a")
     world.apply(Put("/a", 2))
     assert world.told() == [
         [Snapshot(1, (Entry("/a", Record(1, 1)),)), Change(2, "/a", Record(1, 1), Record(2, 2))]
@@ -201,10 +147,10 @@ def test_a_watch_started_by_a_callback(world: World) -> None:
     def start(events: list[Event]) -> None:
         if isinstance(events[0], Snapshot):
             world.apply(Put("/a", 1))
-            world.watch(key="/a")
+            world.watch(prefix="/a")
             world.apply(Put("/a", 2))
 
-    world.store.watch(start, key="/a")
+    world.store.watch(start, prefix="/a")
     assert world.told() == [
         [Snapshot(1, (Entry("/a", Record(1, 1)),)), Change(2, "/a", Record(1, 1), Record(2, 2))]
     ]
@@ -219,7 +165,7 @@ def test_cancelled_from_inside_its_own_callback(world: World) -> None:
         watch.cancel()
         world.apply(Put("/a", 3))
 
-    watch = world.store.watch(once, key="/a")
+    watch = world.store.watch(once, prefix="/a")
     other = world.watch(prefix="/")
     world.apply(Put("/a", 1))
     assert [[event.lsn for event in call] for call in world.told()] == [[0, 1, 2, 3]]
@@ -230,48 +176,37 @@ def test_cancelled_from_inside_its_own_callback(world: World) -> None:
 
 def test_cancelled_from_inside_anothers_callback_with_events_queued(world: World) -> None:
     victims: list[Watch] = []
-    world.store.watch(lambda events: victims[0].cancel(), key="/a")
-    victims.append(world.watch(key="/a"))
+    world.store.watch(lambda events: victims[0].cancel(), prefix="/a")
+    victims.append(world.watch(prefix="/a"))
     world.apply(Put("/a", 1))
     assert world.told() == []
 
 
 def test_cancelling_is_harmless_when_repeated_and_leaves_the_others(world: World) -> None:
-    watches = [world.watch(key="/i/a"), world.watch(prefix="/i/"), world.watch(index=("at", None, None))]
-    twins = [world.watch(key="/i/a"), world.watch(prefix="/i/"), world.watch(index=("at", None, None))]
+    watches = [world.watch(prefix="/i/a"), world.watch(prefix="/i/")]
+    twins = [world.watch(prefix="/i/a"), world.watch(prefix="/i/")]
     world.told()
     for watch in watches:
         watch.cancel()
         watch.cancel()
     world.apply(Put("/i/a", 1))
-    assert len(world.told()) == 3
+    assert len(world.told()) == 2
     for watch in twins:
         watch.cancel()
     world.apply(Put("/i/a", 2))
     assert world.told() == []
-    assert not world.store._watches
+    assert not world.store._watches._prefixes
 
 
 def test_raising_callback_does_not_affect_other_watches(world: World) -> None:
     def fails(events: list[Event]) -> None:
         raise RuntimeError("mine")
 
-    world.store.watch(fails, key="/a")
-    world.watch(key="/a")
+    world.store.watch(fails, prefix="/a")
+    world.watch(prefix="/a")
     with pytest.raises(RuntimeError, match="mine"):
         world.told()
     assert world.told() == [[Snapshot(0, ())]]
-
-
-@pytest.mark.parametrize("what", [{}, {"key": "/a", "prefix": "/"}])
-def test_watch_needs_exactly_one_target(world: World, what: dict[str, str]) -> None:
-    with pytest.raises(ValueError):
-        world.watch(**what)
-
-
-def test_a_watch_on_an_index_that_the_schema_lacks(world: World) -> None:
-    with pytest.raises(KeyError):
-        world.watch(index=("nowhere", None, None))
 
 
 def test_key_equal_to_a_short_prefix_is_delivered_once(world: World) -> None:

@@ -1,0 +1,90 @@
+"""One node's replicated store, with a fake Raft group that commits when the test says so."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from tests.support.sim.disk import SimDisk
+from tests.support.sim.loop import SimScheduler
+from txn.store import Applied, IndexSpec, MetaStore, Op, Options, Replicated, Schema
+
+SCHEMA = Schema(indexes={"at": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)})
+OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
+
+
+class Node:
+    """A node that is also its own `Proposer`: proposals are appended to `log`."""
+
+    def __init__(
+        self, disk: SimDisk | None = None, options: Options = OPTIONS, schema: Schema = SCHEMA
+    ) -> None:
+        self.scheduler = SimScheduler()
+        self.disk = disk or SimDisk(self.scheduler)
+        self.disk.scheduler = self.scheduler
+        self.replicated = Replicated.open(self.disk, "m", schema, self.scheduler, options)
+        self.view = self.replicated.view
+        self.log: dict[int, tuple[bytes, Callable[[], None]]] = {}
+        self.last = self.replicated.applied_lsn
+        self.refusal: Exception | None = None
+        self.outcomes: list[Any] = []
+
+    def next_lsn(self) -> int:
+        return self.last + 1
+
+    def flush_now(self):
+        """No-op: this proposer never delays proposals."""
+
+    def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
+        if self.refusal is not None:
+            raise self.refusal
+        self.last += 1
+        self.log[self.last] = (payload, lost)
+        return self.last
+
+    def lead(self) -> MetaStore:
+        """Become leader, after the first entry of the new term."""
+        self.last += 1
+        self.replicated.passed(self.last, own=False)
+        return self.replicated.lead(self)
+
+    def commit(self, upto: int) -> None:
+        for lsn in sorted(self.log):
+            if self.replicated.applied_lsn < lsn <= upto:
+                self.replicated.committed(lsn, self.log[lsn][0], own=True)
+
+    def tell(self, name: str) -> Callable[[Exception | None], None]:
+        return lambda error: self.outcomes.append((name, type(error)))
+
+    def told(self) -> list[Any]:
+        self.scheduler.run_ready()
+        outcomes, self.outcomes = self.outcomes, []
+        return outcomes
+
+    def contents(self) -> dict[str, tuple[Any, int]]:
+        return {key: tuple(record) for key, record in self.view.scan("")}
+
+
+class Leader(Node):
+    """A node that leads from lsn 0 on, or from its snapshot, and commits each batch that `apply` is given."""
+
+    def __init__(
+        self, disk: SimDisk | None = None, options: Options = OPTIONS, schema: Schema = SCHEMA
+    ) -> None:
+        super().__init__(disk, options, schema)
+        self.store = self.replicated.lead(self)
+        self.snapshots = self.replicated.snapshots
+
+    def apply(self, *ops: Op) -> Applied:
+        applied = self.store.apply(ops)
+        self.commit(applied.lsn)
+        return applied
+
+    def snapshot(self) -> None:
+        """Write a snapshot to its end."""
+        self.replicated.snapshot(None)
+        self.scheduler.run_until_idle()
+
+    def reopened(self) -> Leader:
+        """Return the node after a power cut. It has no log, so it keeps only what its snapshot has."""
+        return Leader(self.disk.crash(0, keep="none"))
