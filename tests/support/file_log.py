@@ -47,6 +47,7 @@ class Journal:
         payload = msgpack.packb(record)
         self.end += self._file.pwritev([FRAME.pack(len(payload), zlib.crc32(payload)), payload], self.end)
         self._flusher.wrote(self.end)
+        self._flusher.linger()
 
     def when_all_durable(self, callback):
         self._flusher.when_durable(self.end, callback)

@@ -145,6 +145,10 @@ def _put(item: Item) -> str:
     return f"  @{item['position']} {item['lsn']} put {json.dumps(item['key'])} {json.dumps(item['value'])}"
 
 
+def _delete(item: Item) -> str:
+    return f"  @{item['position']} {item['lsn']} delete {json.dumps(item['key'])}"
+
+
 def _problem(item: Item) -> str:
     return f"{item['path']} at byte {item['position']}: {item['reason']}"
 
@@ -158,5 +162,6 @@ _LINES = {
     "outcomes": _outcomes,
     "metadata": _metadata,
     "put": _put,
+    "delete": _delete,
     "problem": _problem,
 }

@@ -263,6 +263,7 @@ class HardStateTable:
             self._fail(error)
         else:
             self._flusher.wrote(self._lsn)
+            self._flusher.linger()
 
     def _fail(self, error: OSError) -> None:
         self._failure = error

@@ -225,6 +225,7 @@ class FileLog:
             end += _FRAME.size + len(entry.payload)
         self._put(part, buffers, start, end)
         self._flusher.wrote(self._written)
+        self._flusher.linger()
 
     def _note(self, entry: Entry) -> None:
         if entry.kind is Kind.MEMBERSHIP:

@@ -96,7 +96,7 @@ def reports_proposals_as_durable():
     when_durable = LeaderJournal.when_durable
 
     def mutant(self, lsn, callback):
-        self._durable_lsn = max(lsn, self._durable_lsn)
+        self.durable_lsn = max(lsn, self.durable_lsn)
         when_durable(self, lsn, callback)
 
     return patch.object(LeaderJournal, "when_durable", mutant)

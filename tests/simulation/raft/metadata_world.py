@@ -327,7 +327,7 @@ class World:
         node.meta.confirm(lambda error: self.checker.read(key, record, floor) if error is None else None)
 
     def watch(self, node):
-        prefix = self.rng.choice(("", "/i/", "/q/", self.rng.choice(KEYS)))
+        prefix = self.rng.choice(("", "/i/", self.rng.choice(("/", "/k/", "/q/")), self.rng.choice(KEYS)))
         node.watchers.append(Watcher(self.checker, node.name, node.meta, prefix))
 
     def use(self, node, action):

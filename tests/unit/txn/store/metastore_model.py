@@ -47,7 +47,7 @@ def index_key(key: str, value: Any) -> tuple[Any, ...] | None:
 SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
 
 OPTIONS = Options(
-    snapshot_log_bytes=1000,
+    snapshot_log_bytes=400,
     snapshot_step_records=3,
     snapshot_step_bytes=120,
 )
@@ -159,6 +159,9 @@ class Pair:
         hard_states = HardStateTable(self.disk, self.scheduler, "a/hard-states")
         if METADATA_GROUP not in hard_states:
             hard_states.add(METADATA_GROUP, 0)
+            durable: list[Exception | None] = []
+            hard_states.when_all_durable(durable.append)
+            self.scheduler.run_until(lambda: bool(durable))
         self.host = Host(1, Config(), self.scheduler, hard_states, _NoNetwork(), random.Random(1).random)
         failures: list[Exception] = []
         self.group = MetadataGroup(
@@ -174,18 +177,18 @@ class Pair:
             options=OPTIONS,
             limits=LIMITS,
         )
+        # The first entry of the new term follows the recovered log.
+        found = self.group.log.last_index
+        assert found >= self._floor, f"batch {self._floor} was promised, recovered up to {found}"
+        assert found <= self.model.lsn
+        self.model.roll_back(found)
+        self._pass()
         self.group.join(self.host, hard_states.state(METADATA_GROUP), Membership(frozenset({1})))
         self.scheduler.run_until(lambda: self.group.role is Role.LEADING or bool(failures))
         assert not failures
         self.disk.flush_delay_ms = 3
         self.store = self.group.store
         self.mirrors = []
-        # The first entry of the new term follows the recovered log.
-        found = self.group.replicated.applied_lsn - 1
-        assert found >= self._floor, f"batch {self._floor} was promised, recovered up to {found}"
-        assert found <= self.model.lsn
-        self.model.roll_back(found)
-        self._pass()
         self.durable_lsn = self._floor = self.model.lsn
         self.check()
 

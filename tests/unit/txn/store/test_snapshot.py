@@ -78,6 +78,7 @@ def test_concurrent_changes_are_served_but_not_in_the_snapshot() -> None:
     for number in range(60):
         step(node)
         node.apply(Put(f"/{number % 40:03d}", number), Delete(f"/{number * 7 % 40:03d}"), Put("/!", 1))
+    node.scheduler.run_until_idle()
     again = node.reopened()
     assert (again.store.lsn, again.contents()) == (40, expected)
 
