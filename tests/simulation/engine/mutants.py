@@ -24,52 +24,48 @@ def _acknowledge_before_flush() -> list[Change]:
     """An `acks=all` write is acknowledged before its flush (violates D1)."""
     from storage.log.replicated.replica import RangeReplica
 
-    return [(RangeReplica, "when_durable", lambda self, lsn, callback: self.when_written(callback))]
+    when_durable = RangeReplica.when_durable
+
+    def hasty(self: Any, lsn: int, callback: Any) -> None:
+        if self.config.is_internal:
+            when_durable(self, lsn, callback)
+        else:
+            self.request_flush()
+            self.when_written(callback)
+
+    return [(RangeReplica, "when_durable", hasty)]
 
 
-def _commit_without_logs() -> list[Change]:
-    """A commit waits for the metadata flush but not for the data (violates T2)."""
+def _commit_without_votes() -> list[Change]:
+    """A commit waits for the coordinator's flush but not for the votes of the ranges (violates T2)."""
+    ask = fault_point("votes.ask").function
 
-    prepare = fault_point("commit.prepare").function
+    def hasty(self: Any, ballot: Any, joined: Any) -> None:
+        ask(self, ballot, joined)
+        self._complete(ballot, joined.id)
 
-    def hasty(self: Any, transaction: Any, *others: Any) -> None:
-        transaction.lsns = {}
-        prepare(self, transaction, *others)
-
-    return [(*fault_point("commit.prepare"), hasty)]
-
-
-def _recovery_without_positions() -> list[Change]:
-    """Recovery commits a PREPARING transaction without checking its positions (violates T3)."""
-
-    return [(*fault_point("recovery.has-all-writes"), lambda *_: True)]
+    return [(*fault_point("votes.ask"), hasty)]
 
 
-def _no_fence_term() -> list[Change]:
+def _recovery_without_votes() -> list[Change]:
+    """A new coordinator commits a PREPARING transaction without sending Prepare again (violates T3)."""
+
+    def hasty(self: Any, transaction: Any, done: Any, *, refused_ops: Any) -> None:
+        self._decide(transaction, done, refused_ops, None, None)
+
+    return [(*fault_point("commit.recover"), hasty)]
+
+
+def _reboot_unnoticed() -> list[Change]:
     """Open transactions continue after a power cut, although writes may be lost (violates D2)."""
-    from txn.core.identities import Identities
+    from broker.app import cluster_node
 
-    def nothing_unknown(self: Any, key: Any, writes: Any, held: Any) -> None:
-        self._result.unknown += 1
-
-    return [
-        (Identities, "may_have_lost", lambda self, held: False),
-        (*fault_point("recovery.unknown-transaction"), nothing_unknown),
-    ]
+    return [(cluster_node, "mark_suspect_after_reboot", lambda *_, **__: None)]
 
 
-def _settlement_without_aborted() -> list[Change]:
-    """Resolution does not record the aborted ranges (violates T8)."""
-    from txn.coordinator.resolution import Resolution
-
-    run = Resolution.run
-
-    def forgetful(self: Any) -> None:
-        for finished in self._queue:
-            finished.aborted = False
-        run(self)
-
-    return [(Resolution, "run", forgetful)]
+def _start_without_aborted() -> list[Change]:
+    """A start does not load the aborted ranges of sealed segments and checkpoints (violates T8)."""
+    return [(*fault_point("recovery.load-aborted"), lambda *_: None)]
 
 
 def _stable_offset_too_early() -> list[Change]:
@@ -81,15 +77,17 @@ def _stable_offset_too_early() -> list[Change]:
 
 def _watermark_before_flush() -> list[Change]:
     """The high watermark advances before the flush (violates D3)."""
+    from storage.log.replicated.replica import RangeReplica
 
-    write_out = fault_point("log.write-queued").function
+    write_out = RangeReplica._write_out
 
     def hasty(self: Any) -> None:
+        logs = list(self._queue)
         write_out(self)
-        for log in self._partitions:
+        for log in logs:
             log.high_watermark = log.end_offset
 
-    return [(*fault_point("log.write-queued"), hasty)]
+    return [(RangeReplica, "_write_out", hasty)]
 
 
 def _lost_wake() -> list[Change]:
@@ -165,19 +163,23 @@ def _reader_skips_a_parent() -> list[Change]:
 
 def _retention_before_log_start() -> list[Change]:
     """Retention deletes segments without advancing the log start first."""
-    from broker.replicas.single import retention
+    from broker.replicas.retention import cleanup
+    from storage.log.replicated import log_start
 
-    def past_log_starts(log: Any, segment: Any) -> bool:
-        starts = log.log_starts() | new_log_starts(log, 1 << 62)
-        return any(
-            one.runs and one.end_offset > starts.get(one.partition, 0) for one in segment.indexes.values()
+    new_log_starts, is_hidden = cleanup.new_log_starts, log_start.is_hidden
+    expired: dict[Any, dict[int, int]] = {}
+
+    def only_remembered(log: Any, now_ms: int) -> dict[int, int]:
+        expired[log.replica] = new_log_starts(log, now_ms)
+        return {}
+
+    def has_expired(replica: Any, segment: Any) -> bool:
+        starts = expired.get(replica, {})
+        return is_hidden(replica, segment) or all(
+            one.end_offset <= starts.get(one.partition, 0) for one in segment.indexes.values() if one.runs
         )
 
-    new_log_starts = retention.new_log_starts
-    return [
-        (retention, "new_log_starts", lambda log, now_ms: {}),
-        (retention, "has_live_records", past_log_starts),
-    ]
+    return [(cleanup, "new_log_starts", only_remembered), (log_start, "is_hidden", has_expired)]
 
 
 def _compaction_keeps_aborted() -> list[Change]:
@@ -189,9 +191,9 @@ def _compaction_keeps_aborted() -> list[Change]:
 
 def _compaction_of_undecided() -> list[Change]:
     """Compaction treats a record of an open transaction as the latest value of its key."""
-    from broker.replicas.single.cleanup_log import TopicLog
+    from storage.cleanup.log import CleanupLog
 
-    return [(TopicLog, "cleanable_offset", lambda self, number: self.partition(number).high_watermark)]
+    return [(CleanupLog, "cleanable_offset", lambda self, number: self.partition(number).high_watermark)]
 
 
 def _group_commit_with_a_loser() -> list[Change]:
@@ -212,22 +214,13 @@ def _group_commit_with_a_loser() -> list[Change]:
 
 
 def _partitions_shown_one_by_one() -> list[Change]:
-    """A committed transaction becomes visible in one partition at a time."""
-    from txn.core.commit_protocol import CommitProtocol
+    """A commit becomes visible at once in one partition of a range, and in the others only with its Outcomes entry."""
+    from storage.log.transactions import RangeTransactions
 
-    expose = CommitProtocol.expose
+    def only_the_first(self: Any, key: Any) -> list[int]:
+        return [one for one in list(self.partitions_of(key))[:1] if self._partitions[one].closed(key)]
 
-    def slowly(self: Any, transaction: Any) -> None:
-        writes = transaction.writes
-        for number, partition in enumerate(writes):
-            if number:
-                self._scheduler.call_later(30 * number, partition.transactions.closed, transaction.key)
-                self._scheduler.call_later(30 * number, partition.wake)
-        transaction.writes = dict(list(writes.items())[:1])
-        expose(self, transaction)
-        transaction.writes = writes
-
-    return [(CommitProtocol, "expose", slowly)]
+    return [(RangeTransactions, "show_committed", only_the_first)]
 
 
 def _offsets_of_aborted() -> list[Change]:
@@ -236,7 +229,7 @@ def _offsets_of_aborted() -> list[Change]:
 
     resolve = PendingOffsets.resolve
 
-    def anyway(self: Any, committed: list[Any], aborted: list[Any], done: Any) -> None:
+    def anyway(self: Any, committed: Any, aborted: Any, done: Any) -> None:
         resolve(self, [*committed, *aborted], [], done)
 
     return [(PendingOffsets, "resolve", anyway)]
@@ -244,10 +237,10 @@ def _offsets_of_aborted() -> list[Change]:
 
 MUTANTS: dict[str, Mutant] = {
     "acknowledge-before-flush": Mutant(5, _acknowledge_before_flush),
-    "commit-without-logs": Mutant(10, _commit_without_logs),
-    "recovery-without-positions": Mutant(20, _recovery_without_positions),
-    "no-fence-term": Mutant(20, _no_fence_term),
-    "settlement-without-aborted": Mutant(5, _settlement_without_aborted),
+    "commit-without-votes": Mutant(10, _commit_without_votes),
+    "recovery-without-votes": Mutant(20, _recovery_without_votes),
+    "reboot-unnoticed": Mutant(20, _reboot_unnoticed),
+    "start-without-aborted": Mutant(5, _start_without_aborted),
     "stable-offset-too-early": Mutant(5, _stable_offset_too_early),
     "watermark-before-flush": Mutant(40, _watermark_before_flush),
     "lost-wake": Mutant(5, _lost_wake),
