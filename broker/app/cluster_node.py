@@ -441,6 +441,10 @@ class ClusterNode:
             deadline_ms = self._scheduler.monotonic_ms() + LAYOUT_WAIT_MS
             while self._is_changing_layout() and self._scheduler.monotonic_ms() < deadline_ms:
                 await sleep(self._scheduler, SERVING_POLL_MS)
+            # Transactions that the last process left without an outcome would hold back readers.
+            inquiries = self.transactions.participants.settle_all()
+            while any(one.in_doubt for one in inquiries) and self._scheduler.monotonic_ms() < deadline_ms:
+                await sleep(self._scheduler, SERVING_POLL_MS)
             # After an unsafe recovery, the metadata may be older than the logs.
             missing = self.log_starts.find_gap() if self.metadata.view.get(keys.RECOVERIES) is None else None
             if missing is not None:

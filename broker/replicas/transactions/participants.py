@@ -18,7 +18,7 @@ from storage.log.replicated.replica import RangeReplica
 from storage.segment.payloads import LossTerms
 from txn.keys import TxnKey
 from txn.messages import Scope
-from txn.participant.participant import Participant, Producer, Writer, Written
+from txn.participant.participant import Inquiry, Participant, Producer, Writer, Written
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header
@@ -133,6 +133,14 @@ class RangeParticipants:
         """Ask about the transactions that earlier leaders left unresolved."""
         if error is None and replica.transactions.unresolved():
             self.get(group)
+
+    def settle_all(self) -> list[Inquiry]:
+        """Ask about every unresolved transaction of the ranges that have a participant. See `Participant.settle`."""
+        return [
+            participant.settle(unresolved, lambda: None)
+            for group, participant in list(self._by_group.items())
+            if (unresolved := list(self._logs[group].transactions.unresolved()))
+        ]
 
     def close(self) -> None:
         for participant in self._by_group.values():

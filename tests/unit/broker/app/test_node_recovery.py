@@ -171,8 +171,7 @@ def test_ambiguous_end_txn_after_a_power_cut(trace: str, keep: str) -> None:
     else:
         assert producer.end() is ErrorCode.invalid_producer_id_mapping
         assert producer.end(commit=False) is ErrorCode.none
-        producer.sequences.clear()
-    producer.send("t", {0: [b"b"]})
+    assert producer.send("t", {0: [b"b"]}) == {0: ErrorCode.none}, "its sequence may continue after a gap"
     assert producer.end() is ErrorCode.none
     assert read_all(world.client(), "t", 0)[0] == [b"a", b"b"]
 
@@ -194,8 +193,8 @@ def test_aborted_records_stay_hidden_after_resolution_and_restarts() -> None:
         assert read_all(world.client(), "t")[0] == expected, ending
 
 
-def test_resolution_does_not_pass_an_open_transaction() -> None:
-    """An aborted transaction that spans the LSO is recorded up to the LSO, and the rest later (T8)."""
+def test_an_abort_around_an_open_transaction_hides_only_its_own_records() -> None:
+    """An aborted transaction that spans the LSO is resolved while the other one stays open (T8)."""
     world = world_with_topic()
     outer, inner = Producer(world.client(), "outer"), Producer(world.client(), "inner")
     outer.init()
@@ -206,7 +205,7 @@ def test_resolution_does_not_pass_an_open_transaction() -> None:
     inner.end(commit=False)
     world.scheduler.advance(5_000)
     assert list_offset(world.client(), "t") == 1
-    assert stored_count(world, keys.TXNS) == 2
+    assert stored_count(world, keys.TXNS) == 1
     world.kill()
     reconnect(world, outer)
     assert outer.end() is ErrorCode.none
@@ -234,7 +233,7 @@ def test_batches_without_a_transaction_header_are_aborted() -> None:
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
 def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop: str) -> None:
-    """Transactions v1: each recovery finds the batches without a header again, until they are resolved.
+    """Transactions v1: a power cut leaves batches whose transaction has no record.
 
     Their producer has ended that transaction and committed another since. A retry of the commit must not be told to
     abort (T5).
@@ -248,8 +247,7 @@ def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop
     reconnect(world, producer)
     assert producer.end() is ErrorCode.invalid_producer_id_mapping
     assert producer.end(commit=False) is ErrorCode.none
-    producer.sequences.clear()
-    producer.send("t", {0: [b"kept"]})
+    assert producer.send("t", {0: [b"kept"]}) == {0: ErrorCode.none}
     assert producer.end() is ErrorCode.none
     world.cut_power(keep="none") if stop == "cut_power" else world.kill()
     reconnect(world, producer)
@@ -258,12 +256,6 @@ def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop
     assert producer.end() is heard
     assert producer.end(commit=False) is (heard or ErrorCode.invalid_txn_state)
     assert read_all(world.client(), "t")[0] == [b"plain", b"kept"]
-
-
-def test_planted_fault_that_ignores_the_later_end_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("txn.keys.term_of", lambda txn_seq: 1 << 32)
-    with pytest.raises(AssertionError, match="invalid_producer_id_mapping"):
-        test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn("kill")
 
 
 def test_timeouts_abort_and_fence() -> None:

@@ -5,8 +5,9 @@ from __future__ import annotations
 import pytest
 
 from storage.log.replicated.chain_writer import LINGERING_BYTES, QUICK_FLUSH_MS, SLOW_FLUSHES
+from tests.support.sim.admin import send
 from tests.support.sim.internals import flushed_logs, is_unavailable
-from tests.support.sim.layout import directory_of
+from tests.support.sim.layout import directory_of, replicas
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_fields, list_offset, read_all
 from wire.apis import ApiKey
@@ -55,16 +56,16 @@ def test_a_commit_costs_one_flush_delay_however_many_partitions(width: int, v2: 
 
 
 @pytest.mark.parametrize(
-    ("flush_ms", "size_bytes", "left_to_the_commit"),
+    ("flush_ms", "size_bytes", "is_flushed_early"),
     [
-        (QUICK_FLUSH_MS, LINGERING_BYTES, ["coordinator"]),
-        (QUICK_FLUSH_MS, LINGERING_BYTES // 2, ["coordinator", "topic"]),
-        (FLUSH_MS, LINGERING_BYTES, ["coordinator", "topic"]),
+        (QUICK_FLUSH_MS, LINGERING_BYTES, True),
+        (QUICK_FLUSH_MS, LINGERING_BYTES // 2, False),
+        (FLUSH_MS, LINGERING_BYTES, False),
     ],
     ids=["large", "small", "slow device"],
 )
 def test_a_large_transaction_is_flushed_before_its_commit_where_flushes_are_quick(
-    flush_ms: float, size_bytes: int, left_to_the_commit: list[str]
+    flush_ms: float, size_bytes: int, is_flushed_early: bool
 ) -> None:
     world = SimNode(flush_delay_ms=flush_ms, flush_linger_ms=60_000)
     client = world.client()
@@ -73,9 +74,12 @@ def test_a_large_transaction_is_flushed_before_its_commit_where_flushes_are_quic
     producer.init()
     for _ in range(SLOW_FLUSHES + 1):
         producer.send("t", {0: [bytes(size_bytes)]})
-        took_ms, flushed = commit_in_flight(world, producer)
+        world.scheduler.advance(100)
+        (log,) = replicas(world)
+        was_flushed = log.durable_lsn == log.appended_lsn
+        took_ms, _ = commit_in_flight(world, producer)
     assert took_ms == flush_ms
-    assert flushed_logs(world, flushed) == left_to_the_commit
+    assert was_flushed is is_flushed_early
 
 
 def test_three_topics_cost_one_flush_delay_as_well() -> None:
@@ -94,7 +98,7 @@ def test_three_topics_cost_one_flush_delay_as_well() -> None:
     assert sum((world.disk.flushes - before).values()) == 4
 
 
-def test_commit_of_durable_data_flushes_only_the_coordinators_log() -> None:
+def test_commit_of_durable_data_flushes_only_its_prepare_entry_and_its_record() -> None:
     world = SimNode(flush_delay_ms=FLUSH_MS)
     client = world.client()
     create_topic(client, "t", 2)
@@ -103,7 +107,8 @@ def test_commit_of_durable_data_flushes_only_the_coordinators_log() -> None:
     producer.send("t", {0: [b"x"], 1: [b"y"]})
     taken_ms, flushed = commit_in_flight(world, producer)
     assert taken_ms == FLUSH_MS
-    assert flushed_logs(world, flushed) == ["coordinator"]
+    assert flushed_logs(world, flushed) == ["coordinator", "topic"]
+    assert set(flushed.values()) == {1}
 
 
 @both_protocols
@@ -194,7 +199,8 @@ def test_commits_leave_no_offset_gaps(v2: bool) -> None:
     assert list_offset(client, "t") - list_offset(client, "t", at=-2) == 14
 
 
-def test_failed_log_flush_aborts_the_commit_and_never_returns_success() -> None:
+def test_a_commit_whose_range_has_failed_is_decided_when_the_range_returns() -> None:
+    """The range's vote may be on the device or not, so nobody can answer before a restart (T3)."""
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
@@ -202,8 +208,14 @@ def test_failed_log_flush_aborts_the_commit_and_never_returns_success() -> None:
     producer.init()
     producer.send("t", {0: [b"a"]})
     world.disk.fail("flush", directory_of(world))
-    assert producer.end() is ErrorCode.kafka_storage_error
-    assert producer.send("t", {0: [b"b"]})[0] is not ErrorCode.none
+    number = producer.end_request(True)
+    world.scheduler.advance(70_000)
+    assert number not in client.answers
+    assert send(world.client(), "t", {0: [b"b"]})[0].error_code is ErrorCode.kafka_storage_error
+    world.cut_power(keep="none")
+    producer.client = world.client()
+    assert producer.end() is ErrorCode.transaction_abortable
+    assert read_all(world.client(), "t") == ([], 0)
 
 
 def test_failed_coordinator_flush_returns_no_success_and_recovery_decides_once() -> None:

@@ -137,8 +137,10 @@ def test_a_failed_write_does_not_abort_what_was_acknowledged_before(v2: bool) ->
     producer.send("t", {0: VALUES})
     world.disk.fail("flush", directory_of(world), error=errno.EIO)
     assert other.send("t", {0: [b"fails"]}) == {0: ErrorCode.kafka_storage_error}
-    assert producer.end() is OK
+    producer.end_request(True)  # It waits for the vote of the failed range.
+    world.scheduler.advance(1_000)
     cut_power(world, producer)
+    assert producer.end() is OK
     assert read_all(world.client(), "t")[0] == VALUES
 
 

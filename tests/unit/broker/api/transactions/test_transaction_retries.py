@@ -311,8 +311,10 @@ def test_offset_commit_waits_no_longer_than_its_own_transaction(ended_by: str) -
 
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
-def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bool, stop: str) -> None:
-    """Crashes at every iteration. The id's state in the PREPARING record must not survive the abort that followed."""
+def test_commit_that_met_a_failed_flush_succeeds_after_a_crash_only_with_its_records(
+    v2: bool, stop: str
+) -> None:
+    """Crashes at every iteration. The id's state in the PREPARING record must not survive an abort that follows."""
     refused = 0
     for turns in range(24):
         world = SimNode(flush_delay_ms=2.0)
@@ -324,7 +326,7 @@ def test_commit_rejected_by_a_failed_flush_does_not_succeed_after_a_crash(v2: bo
         producer.end_request(commit=True)
         run_iterations(world, turns)
         if stop == "cut_power":
-            world.cut_power(keep="all")
+            world.cut_power(keep="all" if turns % 2 else "none")
         else:
             world.kill()
         producer.client = world.client()
