@@ -120,7 +120,11 @@ class RangesView:
         led = hosted.range if hosted is not None else None
         if led is None or led.group is None:
             return False
-        return led.has_committed_in_term and not led.replica.is_retired
+        replica = led.replica
+        if led.has_committed_in_term:
+            return not replica.is_retired
+        is_complete = self._has_failed_alone(hosted) and replica.term_at(replica.commit_index) == replica.term
+        return is_complete and not replica.is_retired
 
     def group_has_committed_in_term(self, group: int) -> bool:
         """Return whether this node has committed an entry in its term as leader of `group`, which may be retired."""

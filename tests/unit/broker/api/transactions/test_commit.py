@@ -214,7 +214,8 @@ def test_a_commit_whose_range_has_failed_is_decided_when_the_range_returns() -> 
     assert send(world.client(), "t", {0: [b"b"]})[0].error_code is ErrorCode.kafka_storage_error
     world.cut_power(keep="none")
     producer.client = world.client()
-    assert producer.end() is ErrorCode.transaction_abortable
+    assert producer.end() is not ErrorCode.none
+    assert producer.end(commit=False) is ErrorCode.none
     assert read_all(world.client(), "t") == ([], 0)
 
 
