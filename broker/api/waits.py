@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 from uuid import UUID
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Steps
 from broker.net.pacing import Step
 
@@ -29,7 +29,7 @@ def result_of(start: Callable[[Callable[[T], None]], None]) -> Steps[T]:
     return results.pop()
 
 
-def catch_up_on_topics(node: CoordinatorContext, topics: Iterable[tuple[Any, int]]) -> Steps[None]:
+def catch_up_on_topics(node: CoordinatorShard, topics: Iterable[tuple[Any, int]]) -> Steps[None]:
     """Catch up with the metadata if any (topic name or id, partition) is unknown here, because it may be new.
 
     If the controller does not answer, the request goes on and reports the partition as unknown, which clients retry.

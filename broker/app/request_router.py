@@ -19,7 +19,7 @@ from typing_extensions import Buffer
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
-from broker.api.context import AdminContext, CoordinatorContext, DataContext, MonitoredContext
+from broker.api.context import DataContext, MonitoredContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
@@ -31,7 +31,6 @@ from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
-from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.cluster_view import NO_NODE
 from broker.monitoring.monitor import Monitor
 from broker.net.call import Call, Steps
@@ -402,10 +401,5 @@ class RequestRouter:
 
 
 if TYPE_CHECKING:
-    # The handler table is untyped, so mypy checks here that the targets have what the handlers declare.
-    _MONITORED: type[MonitoredContext] = RequestRouter
-    _CONTEXTS: tuple[type[DataContext], type[AdminContext], type[CoordinatorContext]] = (
-        RequestRouter,
-        Controller,
-        CoordinatorShard,
-    )
+    # The handler table is untyped, so mypy checks here that the router has what the handlers declare.
+    _CONTEXTS: tuple[type[DataContext], type[MonitoredContext]] = RequestRouter, RequestRouter

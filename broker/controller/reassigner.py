@@ -30,7 +30,7 @@ log = logging.getLogger("sealog")
 
 
 class Reassigner:
-    """The `PartitionPlacement` of one controller term."""
+    """Moves the replicas and leaders of partitions where a client wants them, for one controller term."""
 
     def __init__(
         self,
@@ -64,7 +64,10 @@ class Reassigner:
     def reassign(
         self, topic: ReplicatedTopic, targets: Targets, done: Callable[[KafkaError | None], None]
     ) -> None:
-        """See `PartitionPlacement.reassign`."""
+        """Record validated targets, all or none. They replace those of pending reassignments.
+
+        `done` gets INVALID_REPLICA_ASSIGNMENT if the topic would need more than `limits.ranges_per_topic` ranges.
+        """
         record = self._store.get(keys.topic(topic.name))
         if record is None or record.value["id"] != topic.id.bytes:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
@@ -90,7 +93,10 @@ class Reassigner:
     def set_replication_factor(
         self, topic: ReplicatedTopic, factor: int, done: Callable[[KafkaError | None], None]
     ) -> None:
-        """See `PartitionPlacement.set_replication_factor`."""
+        """Record a validated replication factor. Placement then adds or removes replicas.
+
+        `done` gets REASSIGNMENT_IN_PROGRESS while the topic is being reassigned, split or merged.
+        """
         record = self._store.get(keys.topic(topic.name))
         if record is None or record.value["id"] != topic.id.bytes:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))

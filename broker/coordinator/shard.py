@@ -29,7 +29,7 @@ from wire.errors import KafkaError
 
 
 class CoordinatorShard:
-    """The context of the coordinator's request handlers (`broker.api.context.CoordinatorContext`)."""
+    """The context of the coordinator's request handlers."""
 
     def __init__(
         self,

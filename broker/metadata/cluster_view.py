@@ -1,20 +1,13 @@
-"""The interface through which request handlers see the cluster: brokers, leaders and replicas.
-
-`RangesView` implements it.
-"""
+"""What a node knows about brokers, leaders and replicas. `broker.replicas.view.RangesView` returns these types."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from broker.config.listeners import DEFAULT_LISTENER
 from broker.metadata.placement import RangeView
-from broker.metadata.read_replica import Replica
-from txn.participant.partition import Partition
 from wire.errors import KafkaError
-from wire.records.batch import BatchHeader
 
 NO_NODE = -1
 """The node id that means "unknown"."""
@@ -128,99 +121,6 @@ class Quorum:
     term: int
     commit_index: int
     members: Sequence[QuorumMember]
-
-
-class ClusterView(Protocol):
-    """This node's current view, which may be stale. No method blocks."""
-
-    @property
-    def node_id(self) -> int: ...
-
-    @property
-    def has_peers(self) -> bool:
-        """False if the node runs without `--peers`, so that no other node can join it."""
-        ...
-
-    def brokers(self) -> Sequence[Broker]:
-        """Return the brokers to list to clients. Some may be down."""
-        ...
-
-    def controller(self) -> int:
-        """Return the controller's node id, or NO_NODE."""
-        ...
-
-    def leadership(self, partition: Partition | None) -> Leadership:
-        """Return the leader, epoch and replicas of a partition. None stands for a partition that this node does not
-        have."""
-        ...
-
-    def leads(self, partition: Partition) -> bool:
-        """Return whether this node believes that it leads the partition."""
-        ...
-
-    def has_committed_in_term(self, partition: Partition) -> bool:
-        """Return whether this leader's high watermark is at least as high as any that an earlier leader reported."""
-        ...
-
-    def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
-        """Run a barrier on the ranges of these partitions that this node leads.
-
-        Returns:
-            False if there is nothing to confirm. Otherwise `done` is called later, and at that time `leads` is true
-            only for partitions that had no newer leader when this was called.
-        """
-        ...
-
-    def became_leader_recently(self, partition: Partition) -> bool:
-        """Return whether clients may still have batches in flight to the partition's previous leader."""
-        ...
-
-    def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
-        """Return whether the batch is known to follow its producer's last one to a deleted topic of the same name."""
-        ...
-
-    def tolerates_reordering(self, partition: Partition) -> bool:
-        """Whether this node became the leader so recently that a transaction's batches may arrive out of order."""
-        ...
-
-    def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
-        """Check `min.insync.replicas` before an `acks=all` write to a partition that this node leads.
-
-        Returns:
-            None if committing the write satisfies the setting. Otherwise a function to call once it is committed.
-
-        Raises:
-            KafkaError: NOT_ENOUGH_REPLICAS.
-        """
-        ...
-
-    def replicas(self, partition: Partition) -> Sequence[Replica]:
-        """Return the followers that may serve consumers. Meaningful only at the leader."""
-        ...
-
-    def ranges(self) -> Sequence[RangeStatus]:
-        """Return the status of all Raft groups, including the metadata group."""
-        ...
-
-    def quorum(self) -> Quorum:
-        """Return the state of the metadata group. Only the controller knows the other members' progress."""
-        ...
-
-    def down_nodes(self) -> Collection[int]:
-        """Return the members that are unreachable from this node or are stopping."""
-        ...
-
-    def coordinator(self, key: str) -> int:
-        """Return the coordinator of a consumer group, transactional id or sink, or NO_NODE."""
-        ...
-
-    def replication_factor(self, wanted: int) -> int:
-        """Resolve the replication factor of a new topic. -1 means the default.
-
-        Raises:
-            KafkaError: INVALID_REPLICATION_FACTOR if the cluster has too few nodes.
-        """
-        ...
 
 
 def range_name(topic: str, first: int, last: int) -> str:

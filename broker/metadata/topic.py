@@ -16,7 +16,6 @@ from storage.cleanup.policy import CleanupPolicy
 from storage.segment.layout import LogConfig
 from txn.participant.partition import Partition
 
-NO_LIMIT_MS = (1 << 63) - 1
 _AS_TOTAL = -2
 """A local retention limit that equals the total one."""
 
@@ -128,7 +127,7 @@ class Rules:
 
 
 class TopicView(Protocol):
-    """A topic as request handlers see it."""
+    """What the layers below `broker.replicas` see of a `ReplicatedTopic`."""
 
     name: str
     id: UUID

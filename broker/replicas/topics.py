@@ -145,14 +145,6 @@ class RangeTopics:
         """Return the names of the topics that have more than `count` ranges."""
         return {name for ranges, names in self._by_range_count.items() if ranges > count for name in names}
 
-    def groups_with(self, name: str, index: int) -> list[int]:
-        """Return all ranges, including retired ones, that cover partition `index` of topic `name`."""
-        return [
-            group
-            for group in self._ranges_of.get(name, ())
-            if self.ranges[group].first <= index <= self.ranges[group].last
-        ]
-
     def log_config(self, record: RangeRecord) -> LogConfig:
         """Return the log settings for a replica of this range."""
         if record.holds_shards:

@@ -1,4 +1,4 @@
-"""The `ClusterView` of a node: combines the range records, the local Raft state and the peers' reports."""
+"""How a node sees the cluster: combines the range records, the local Raft state and the peers' reports."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ from wire.errors import ErrorCode
 from wire.records.batch import BatchHeader
 
 RECENT_LEADERSHIP_MS: Final = 60_000
-"""How long a leadership counts as recent; see `ClusterView.became_leader_recently`."""
+"""How long a leadership counts as recent; see `RangesView.became_leader_recently`."""
 REORDER_GRACE_MS: Final = 5_000
-"""How long a new leader accepts a transaction's batches out of order; see `ClusterView.tolerates_reordering`."""
+"""How long a new leader accepts a transaction's batches out of order; see `RangesView.tolerates_reordering`."""
 
 
 class RangesView:
-    """What this node currently knows about brokers, ranges and leaders.
+    """What this node currently knows about brokers, ranges and leaders. It may be stale. No method blocks.
 
     Args:
         named: Returns the brokers to list to clients.
@@ -68,6 +68,7 @@ class RangesView:
     ) -> None:
         self.node_id = node_id
         self.has_peers = has_peers
+        """False if the node runs without `--peers`, so that no other node can join it."""
         self._clock = clock
         self._topics = topics
         self._replica_manager = replica_manager
@@ -80,14 +81,17 @@ class RangesView:
         self.summaries = RangeSummaries(self.summarize, replica_manager.changes.reader())
 
     def brokers(self) -> Sequence[Broker]:
+        """Return the brokers to list to clients. Some may be down."""
         return self._named()
 
     def controller(self) -> int:
+        """Return the controller's node id, or NO_NODE."""
         group = self._metadata()
         leader = group.leader if group is not None else None
         return NO_NODE if leader is None else leader
 
     def coordinator(self, key: str) -> int:
+        """Return the coordinator of a consumer group, transactional id or sink, or NO_NODE."""
         leader = self.shard_leader(shard_of(key, self.shard_count)) if self.shard_count else None
         return NO_NODE if leader is None else leader
 
@@ -104,6 +108,7 @@ class RangesView:
     # Partitions.
 
     def leads(self, partition: Partition) -> bool:
+        """Return whether this node believes that it leads the partition."""
         leads: bool = getattr(partition.log, "leads", False)
         return leads or self._has_failed_alone(self._hosted(partition))
 
@@ -146,6 +151,12 @@ class RangesView:
         return next(term for _, last, term in self.loss_terms(group) if partition <= last)
 
     def confirm_leadership(self, partitions: Iterable[Partition], done: Callable[[], None]) -> bool:
+        """Run a barrier on the ranges of these partitions that this node leads.
+
+        Returns:
+            False if there is nothing to confirm. Otherwise `done` is called later, and at that time `leads` is true
+            only for partitions that had no newer leader when this was called.
+        """
         logs = dict.fromkeys(partition.log for partition in partitions if self.leads(partition))
         waiting = len(logs)
 
@@ -195,12 +206,15 @@ class RangesView:
         return self._topics.group_of(partition) in self._replica_manager.handed_over
 
     def became_leader_recently(self, partition: Partition) -> bool:
+        """Return whether clients may still have batches in flight to the partition's previous leader."""
         return self._took_over_within(partition, RECENT_LEADERSHIP_MS)
 
     def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
+        """Return whether the batch is known to follow its producer's last one to a deleted topic of the same name."""
         return self._topics.deleted_sequences.is_continued_by(partition, header)
 
     def tolerates_reordering(self, partition: Partition) -> bool:
+        """Whether this node became the leader so recently that a transaction's batches may arrive out of order."""
         return self._took_over_within(partition, REORDER_GRACE_MS)
 
     def _took_over_within(self, partition: Partition, period_ms: int) -> bool:
@@ -215,6 +229,14 @@ class RangesView:
         return self._clock.monotonic_ms() - hosted.leader_since_monotonic_ms < period_ms
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
+        """Check `min.insync.replicas` before an `acks=all` write to a partition that this node leads.
+
+        Returns:
+            None if committing the write satisfies the setting. Otherwise a function to call once it is committed.
+
+        Raises:
+            KafkaError: NOT_ENOUGH_REPLICAS.
+        """
         hosted = self._hosted(partition)
         group = self._joined(hosted.number) if hosted is not None else None
         if hosted is None or group is None:
@@ -400,6 +422,7 @@ class RangesView:
     # The cluster.
 
     def ranges(self) -> Sequence[RangeStatus]:
+        """Return the status of all Raft groups, including the metadata group."""
         return [*self.metadata_status(), *self.summaries.statuses()]
 
     def metadata_status(self) -> list[RangeStatus]:
@@ -451,6 +474,7 @@ class RangesView:
         )
 
     def quorum(self) -> Quorum:
+        """Return the state of the metadata group. Only the controller knows the other members' progress."""
         group = self._metadata()
         assert group is not None, "the controller is a member"
         raft, now_ms = group.raft, self._clock.now_ms()
@@ -470,10 +494,16 @@ class RangesView:
         return Quorum(raft.term, raft.commit, members)
 
     def down_nodes(self) -> Collection[int]:
+        """Return the members that are unreachable from this node or are stopping."""
         group, live_nodes = self._metadata(), self._live_nodes()
         return [node for node in group.raft.membership if node not in live_nodes] if group is not None else ()
 
     def replication_factor(self, wanted: int) -> int:
+        """Resolve the replication factor of a new topic. -1 means the default.
+
+        Raises:
+            KafkaError: INVALID_REPLICATION_FACTOR if the cluster has too few nodes.
+        """
         group = self._metadata()
         nodes = len(group.raft.membership.voters) if group is not None else 1
         return replication_factor(wanted, nodes, self._default_factor)

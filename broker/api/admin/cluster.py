@@ -7,20 +7,21 @@ from dataclasses import replace
 
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.admin.hidden_names import shown_range
-from broker.api.context import AdminContext
 from broker.config.listeners import DEFAULT_LISTENER, join_address
+from broker.controller.controller import Controller
 from broker.metadata import node_registry
-from broker.metadata.cluster_view import NO_NODE, ClusterView, RangeStatus, on_listener
+from broker.metadata.cluster_view import NO_NODE, RangeStatus, on_listener
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import Policy
 from broker.metadata.placement_forecast import forecast
 from broker.net.call import Call
+from broker.replicas.view import RangesView
 from txn.store import Conflict, StoreFailed
 from wire.admin import cluster as messages
 from wire.errors import ErrorCode, KafkaError
 
 
-def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
+def handle(node: Controller, call: Call, request: messages.Request) -> None:
     view = node.cluster
     if isinstance(request, messages.Status):
         _answer(call, _status(node, view, call))
@@ -45,9 +46,9 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
 
 
 def _change(
-    node: AdminContext,
+    node: Controller,
     call: Call,
-    view: ClusterView,
+    view: RangesView,
     request: messages.Add | messages.Drain | messages.Remove,
 ) -> None:
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
@@ -81,7 +82,7 @@ def _change(
 
 
 def _notes(
-    registry: NodeRegistry, view: ClusterView, request: messages.Add | messages.Drain | messages.Remove
+    registry: NodeRegistry, view: RangesView, request: messages.Add | messages.Drain | messages.Remove
 ) -> tuple[str, ...]:
     """Return notices for the operator about a membership change. Raises KafkaError if it is not allowed now."""
     ranges = view.ranges()
@@ -93,16 +94,14 @@ def _notes(
     return check_remove(request, registry.all(), ranges[0], view.down_nodes())
 
 
-def _shown_ranges(node: AdminContext, call: Call) -> Sequence[RangeStatus]:
+def _shown_ranges(node: Controller, call: Call) -> Sequence[RangeStatus]:
     ranges = node.cluster.ranges()
     if not call.visibility.is_restricted:
         return ranges
     return [replace(one, name=shown_range(one.name, call.visibility, node.topics)) for one in ranges]
 
 
-def _plan(
-    node: AdminContext, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]
-) -> tuple[str, ...]:
+def _plan(node: Controller, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
     """Describe the next steps that placement would take with these nodes."""
     view, ranges = node.cluster, [one.for_placement() for one in statuses]
     policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
@@ -111,7 +110,7 @@ def _plan(
     )
 
 
-def _status(node: AdminContext, view: ClusterView, call: Call) -> messages.Response:
+def _status(node: Controller, view: RangesView, call: Call) -> messages.Response:
     listener, ranges = call.caller.listener, _shown_ranges(node, call)
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     nodes = _default_records(view) | registry.all()
@@ -131,7 +130,7 @@ def _status(node: AdminContext, view: ClusterView, call: Call) -> messages.Respo
     )
 
 
-def _default_records(view: ClusterView) -> dict[int, NodeRecord]:
+def _default_records(view: RangesView) -> dict[int, NodeRecord]:
     """Return default records for the nodes in the view, which the registry may not contain."""
     holders = {node for one in view.ranges() for node in one.replicas}
     found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
@@ -140,7 +139,7 @@ def _default_records(view: ClusterView) -> dict[int, NodeRecord]:
     return found
 
 
-def describe_nodes(view: ClusterView, registry: NodeRegistry) -> list[messages.Node]:
+def describe_nodes(view: RangesView, registry: NodeRegistry) -> list[messages.Node]:
     """The cluster's members, including those that are not in the registry yet."""
     nodes, away = _default_records(view) | registry.all(), view.down_nodes()
     return [
@@ -173,7 +172,7 @@ def describe_range(one: RangeStatus) -> messages.Range:
     )
 
 
-def _redirect(call: Call, view: ClusterView) -> None:
+def _redirect(call: Call, view: RangesView) -> None:
     there: Sequence[str] = [
         join_address(one.host, one.port)
         for one in on_listener(view.brokers(), call.caller.listener)

@@ -7,17 +7,17 @@ from functools import partial
 from typing import Any
 
 from broker.api.admin import assignments
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import CREATE_TOPIC_COST_US
+from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreatePartitionsRequest, CreatePartitionsTopic
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: CreatePartitionsRequest) -> Steps[None]:
+def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> Steps[None]:
     results: dict[str, Any] = {}
     waiting = 1
     times = Counter(wanted.name for wanted in request.topics)
@@ -60,7 +60,7 @@ def handle(node: AdminContext, call: Call, request: CreatePartitionsRequest) -> 
     arrived()
 
 
-def _assignment(node: AdminContext, topic: TopicView, wanted: CreatePartitionsTopic) -> Assignment:
+def _assignment(node: Controller, topic: ReplicatedTopic, wanted: CreatePartitionsTopic) -> Assignment:
     """Return the replicas of each new partition, or nothing if the request leaves that open."""
     if wanted.assignments is None:
         return ()

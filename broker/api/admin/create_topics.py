@@ -8,17 +8,17 @@ from typing import Any
 
 from broker.api.admin import assignments
 from broker.api.admin.configs.describe_configs import topic_entries
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import CREATE_TOPIC_COST_US
+from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreateTopicsCreatableTopic, CreateTopicsRequest
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: CreateTopicsRequest) -> Steps[None]:
+def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[None]:
     results: list[Any] = []
     waiting = 1
     times = Counter(topic.name for topic in request.topics)
@@ -29,7 +29,7 @@ def handle(node: AdminContext, call: Call, request: CreateTopicsRequest) -> Step
         if not waiting:
             call.answer(topics=results)
 
-    def created(name: str, result: TopicView | KafkaError) -> None:
+    def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         results.append(
             _refused(call, name, result) if isinstance(result, KafkaError) else _created(node, call, result)
         )
@@ -62,7 +62,7 @@ def handle(node: AdminContext, call: Call, request: CreateTopicsRequest) -> Step
     arrived()
 
 
-def _assignment(node: AdminContext, wanted: CreateTopicsCreatableTopic) -> Assignment:
+def _assignment(node: Controller, wanted: CreateTopicsCreatableTopic) -> Assignment:
     """Return the replicas of each partition in partition order, or nothing if the request leaves that open."""
     if not wanted.assignments:
         return ()
@@ -82,13 +82,13 @@ def _assignment(node: AdminContext, wanted: CreateTopicsCreatableTopic) -> Assig
     return assignment
 
 
-def _created(node: AdminContext, call: Call, topic: TopicView) -> Any:
+def _created(node: Controller, call: Call, topic: ReplicatedTopic) -> Any:
     factor = len(node.cluster.leadership(topic.partitions[0]).replicas)
     return _result(node, call, topic.name, topic.id, len(topic.partitions), factor, topic.config)
 
 
 def _result(
-    node: AdminContext,
+    node: Controller,
     call: Call,
     name: str,
     topic_id: Any,

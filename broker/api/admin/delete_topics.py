@@ -7,14 +7,14 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DeleteTopicsRequest
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Steps[None]:
+def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[None]:
     if call.version >= 6:
         wanted = [(state.name, state.topic_id) for state in request.topics]
     else:
@@ -67,7 +67,7 @@ def handle(node: AdminContext, call: Call, request: DeleteTopicsRequest) -> Step
     arrived()
 
 
-def _known_as(node: AdminContext, name: str | None, topic_id: UUID | None) -> str | UUID | None:
+def _known_as(node: Controller, name: str | None, topic_id: UUID | None) -> str | UUID | None:
     """Return a key that is the same whether the topic is given by name or by id."""
     topic = node.topics.get_by_id(topic_id) if name is None else None
     return topic.name if topic is not None else name or topic_id

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from broker.api.context import MonitoredContext, NodeContext
-from broker.metadata.topic import TopicView
 from broker.net.call import Call
+from broker.replicas.topics import ReplicatedTopic
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 from wire.request_types import DescribeLogDirsRequest
@@ -54,7 +54,7 @@ def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) 
 
 def _wanted(
     node: NodeContext, request: DescribeLogDirsRequest
-) -> Iterator[tuple[TopicView | None, Sequence[Partition]]]:
+) -> Iterator[tuple[ReplicatedTopic | None, Sequence[Partition]]]:
     if request.topics is None:
         yield from ((topic, _local(node, topic.partitions)) for topic in list(node.topics))
         return

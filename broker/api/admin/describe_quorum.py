@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.cluster_view import QuorumMember, on_listener
 from broker.net.call import Call
 from wire.errors import ErrorCode
@@ -16,7 +16,7 @@ from wire.request_types import DescribeQuorumRequest
 METADATA_TOPIC: Final = "__cluster_metadata"
 
 
-def handle(node: AdminContext, call: Call, request: DescribeQuorumRequest) -> None:
+def handle(node: Controller, call: Call, request: DescribeQuorumRequest) -> None:
     """As in Kafka, a request must name partition 0 of `METADATA_TOPIC` and nothing else."""
     topics = request.topics
     if len(topics) != 1 or topics[0].topic_name != METADATA_TOPIC:

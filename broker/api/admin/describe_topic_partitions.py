@@ -8,8 +8,8 @@ from broker.api.context import NodeContext
 from broker.api.data.metadata import leadership
 from broker.api.operations import TOPIC, allowed
 from broker.config import topic_names
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode
 from wire.request_types import DescribeTopicPartitionsRequest
 
@@ -54,7 +54,7 @@ def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsReques
     call.answer(topics=found, next_cursor=next_cursor)
 
 
-def _topic(node: NodeContext, call: Call, topic: TopicView, partitions: Any) -> Any:
+def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, partitions: Any) -> Any:
     down = node.cluster.down_nodes()
     return call.build(
         "DescribeTopicPartitionsResponseTopic",

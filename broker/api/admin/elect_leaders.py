@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import Step
@@ -31,7 +31,7 @@ Results = dict[str, dict[int, KafkaError | None]]
 
 
 @stepwise
-def handle(node: AdminContext, call: Call, request: ElectLeadersRequest) -> Steps[None]:
+def handle(node: Controller, call: Call, request: ElectLeadersRequest) -> Steps[None]:
     """Respond when the preferred leaders lead, or with REQUEST_TIMED_OUT for those that do not in time.
 
     A request for all partitions covers the topics that the caller may describe.
@@ -79,7 +79,7 @@ def handle(node: AdminContext, call: Call, request: ElectLeadersRequest) -> Step
 
 
 def _choose_leader(
-    node: AdminContext, partition: Partition, kind: int, eligible: Collection[int]
+    node: Controller, partition: Partition, kind: int, eligible: Collection[int]
 ) -> int | None:
     """Return the node that should take over, or None if no election is needed. Raises KafkaError if none can."""
     current = node.cluster.leadership(partition)
@@ -105,7 +105,7 @@ def _choose_leader(
     return preferred
 
 
-def _transfer(node: AdminContext, transfers: dict[Partition, int], deadline_ms: float) -> Steps[None]:
+def _transfer(node: Controller, transfers: dict[Partition, int], deadline_ms: float) -> Steps[None]:
     """Request the transfers until the deadline, and remove those that have happened from `transfers`."""
     while True:
         requested = 0
@@ -121,7 +121,7 @@ def _transfer(node: AdminContext, transfers: dict[Partition, int], deadline_ms: 
         yield partial(_after_poll_interval, node)
 
 
-def _after_poll_interval(node: AdminContext, resume: Step) -> None:
+def _after_poll_interval(node: Controller, resume: Step) -> None:
     node.scheduler.call_later(POLL_MS, resume)
 
 

@@ -6,25 +6,20 @@ See docs/design.md, "Splits and merges".
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
 
 import msgspec
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.layout_policy import Arranged, Decision
-from broker.metadata.topic import TopicView
 from broker.net.call import Call
+from broker.replicas.topics import ReplicatedTopic
 from storage.segment.payloads import TxnKey
 from storage.segment.segment_file import Segment
 from wire.admin import layouts as messages
 from wire.errors import ErrorCode, KafkaError
 
-if TYPE_CHECKING:
-    from broker.controller.split_merge import SplitMergeController
-    from broker.replicas.topics import ReplicatedTopic
 
-
-def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
+def handle(node: Controller, call: Call, request: messages.Request) -> None:
     def reply(result: Arranged | KafkaError) -> None:
         if isinstance(result, KafkaError):
             response = messages.Response(error=int(result.code), message=result.message)
@@ -46,10 +41,10 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
         case messages.Replicate():
             _replicate(node, call, topic, request.factor)
         case messages.Describe():
-            _answer(call, _describe(node, cast("ReplicatedTopic", topic)))
+            _answer(call, _describe(node, topic))
 
 
-def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) -> None:
+def _replicate(node: Controller, call: Call, topic: ReplicatedTopic, factor: int) -> None:
     def done(error: KafkaError | None) -> None:
         _answer(
             call,
@@ -64,9 +59,9 @@ def _replicate(node: AdminContext, call: Call, topic: TopicView, factor: int) ->
         node.partition_placement.set_replication_factor(topic, factor, done)
 
 
-def _describe(node: AdminContext, topic: ReplicatedTopic) -> messages.Response:
+def _describe(node: Controller, topic: ReplicatedTopic) -> messages.Response:
     """Describe a topic. Only the segments of the controller's own replicas are listed."""
-    layouts = cast("SplitMergeController", node.layouts)
+    layouts = node.layouts
     return messages.Response(
         ranges=layouts.spans(topic),
         segments=tuple(

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, Final
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.metadata.assignment import replica_list_problem
 from broker.metadata.reassignments import Progress
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, once_each, stepwise
 from broker.net.pacing import Step
+from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import AlterPartitionReassignmentsRequest, ListPartitionReassignmentsRequest
 
@@ -23,7 +23,7 @@ _TOPIC_COST_US: Final = 1_000
 
 
 @stepwise
-def alter(node: AdminContext, call: Call, request: AlterPartitionReassignmentsRequest) -> Steps[None]:
+def alter(node: Controller, call: Call, request: AlterPartitionReassignmentsRequest) -> Steps[None]:
     """Start, replace or cancel reassignments. The response is sent when they are durable, before replicas move."""
     may_resize = getattr(request, "allow_replication_factor_change", True)
     # If a partition is named twice, the last entry counts.
@@ -59,7 +59,7 @@ def alter(node: AdminContext, call: Call, request: AlterPartitionReassignmentsRe
 
 
 def _alter_topic(
-    node: AdminContext, name: str, targets: dict[int, tuple[int, ...] | None], *, may_resize: bool
+    node: Controller, name: str, targets: dict[int, tuple[int, ...] | None], *, may_resize: bool
 ) -> Steps[dict[int, KafkaError]]:
     """Apply the valid targets of one topic in one write, and return the errors by partition index."""
     topic = node.topics.get(name)
@@ -94,8 +94,8 @@ def _alter_topic(
 
 
 def _check(
-    node: AdminContext,
-    topic: TopicView,
+    node: Controller,
+    topic: ReplicatedTopic,
     index: int,
     replicas: tuple[int, ...] | None,
     pending: Progress | None,
@@ -127,7 +127,7 @@ def _by_partition(pending: Sequence[Progress]) -> dict[int, Progress]:
     return found
 
 
-def list_pending(node: AdminContext, call: Call, request: ListPartitionReassignmentsRequest) -> None:
+def list_pending(node: Controller, call: Call, request: ListPartitionReassignmentsRequest) -> None:
     """List the reassignments in progress. Unknown topics and partitions are left out, as in Kafka."""
 
     def describe(name: str, indexes: Collection[int] | None) -> Any:

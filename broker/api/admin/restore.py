@@ -10,11 +10,12 @@ from uuid import UUID
 import msgspec
 from msgspec.structs import replace
 
-from broker.api.context import AdminContext
 from broker.config.topic_settings import REMOTE_STORAGE_ENABLE
+from broker.controller.controller import Controller
 from broker.metadata.restored import REPORT_FIELD, Restored
-from broker.metadata.topic import Rules, TopicView
+from broker.metadata.topic import Rules
 from broker.net.call import Call
+from broker.replicas.topics import ReplicatedTopic
 from broker.tiering import records
 from storage.tiered import backups
 from storage.tiered.backups import StoredLog
@@ -28,7 +29,7 @@ from wire.errors import ErrorCode, KafkaError
 T = TypeVar("T")
 
 
-def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
+def handle(node: Controller, call: Call, request: messages.Request) -> None:
     if isinstance(request, messages.ListBackups):
         _read(node, backups.list_stored, partial(_listed, node, call))
     elif not _answer_if_known(node, call, request):
@@ -36,12 +37,12 @@ def handle(node: AdminContext, call: Call, request: messages.Request) -> None:
         _read(node, job, partial(_examined, node, call, request))
 
 
-def _read(node: AdminContext, job: Callable[[Bucket], T], done: Callable[[T | Failure], None]) -> None:
+def _read(node: Controller, job: Callable[[Bucket], T], done: Callable[[T | Failure], None]) -> None:
     # The controller's scheduler drops the result if this node has lost that role meanwhile.
     node.tiering.workers.read(job, partial(node.scheduler.call_soon, done))
 
 
-def _listed(node: AdminContext, call: Call, found: list[tuple[str, UUID]] | Failure) -> None:
+def _listed(node: Controller, call: Call, found: list[tuple[str, UUID]] | Failure) -> None:
     if isinstance(found, Failure):
         _refuse(call, KafkaError(ErrorCode.kafka_storage_error, found.message))
         return
@@ -50,7 +51,7 @@ def _listed(node: AdminContext, call: Call, found: list[tuple[str, UUID]] | Fail
     call.answer_private(messages.Response(url=url, topics=topics))
 
 
-def _answer_if_known(node: AdminContext, call: Call, request: messages.Restore) -> bool:
+def _answer_if_known(node: Controller, call: Call, request: messages.Restore) -> bool:
     """Answer if the cluster has the topic, or has deleted it and is about to delete its objects."""
     topic = node.store.get(keys.topic(request.topic))
     if topic is not None and topic.value["id"] == request.topic_id.bytes:
@@ -73,7 +74,7 @@ def _answer_if_known(node: AdminContext, call: Call, request: messages.Restore) 
 
 
 def _examined(
-    node: AdminContext, call: Call, request: messages.Restore, found: StoredLog | Failure | None
+    node: Controller, call: Call, request: messages.Restore, found: StoredLog | Failure | None
 ) -> None:
     if _answer_if_known(node, call, request):
         return
@@ -96,7 +97,7 @@ def _examined(
             _refuse(call, refused)
 
 
-def _restore(node: AdminContext, call: Call, request: messages.Restore, found: StoredLog) -> None:
+def _restore(node: Controller, call: Call, request: messages.Restore, found: StoredLog) -> None:
     """Create the topic, unless the request is a dry run. Raises KafkaError before anything is changed."""
     manifest = found.manifest
     config = node.topics.check_new(request.topic, len(manifest.partitions), manifest.config | request.config)
@@ -118,7 +119,7 @@ def _restore(node: AdminContext, call: Call, request: messages.Restore, found: S
         call.answer_private(response)
         return
 
-    def created(result: TopicView | KafkaError) -> None:
+    def created(result: ReplicatedTopic | KafkaError) -> None:
         if isinstance(result, KafkaError):
             _refuse(call, result)
         else:

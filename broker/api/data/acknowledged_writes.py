@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from broker.metadata.topic import TopicView
 from broker.net.call import Steps
+from broker.replicas.topics import ReplicatedTopic
 from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 
@@ -24,7 +24,7 @@ def catch_up(partition: Partition) -> Steps[None]:
         yield lambda resume: log.when_durable(log.appended_lsn, lambda _: resume())
 
 
-def catch_up_on_transactions(topic: TopicView | None, indexes: Iterable[int]) -> Steps[None]:
+def catch_up_on_transactions(topic: ReplicatedTopic | None, indexes: Iterable[int]) -> Steps[None]:
     """Wait until these partitions know every transaction with an acknowledged write. Unknown ones are skipped.
 
     A single broker registers a transaction when it appends the batch, but a replica only when Raft commits it.

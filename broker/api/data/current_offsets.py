@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
-from broker.metadata.cluster_view import ClusterView
 from broker.net.call import Steps
 from broker.replicas.transactions.read_barrier import Done, ReadBarrier, Transactions, prepared_transactions
+from broker.replicas.view import RangesView
 from txn.keys import TxnKey
 from txn.participant.partition import Partition
 
@@ -23,7 +23,7 @@ class CurrentOffsets:
 
     __slots__ = ("_barrier", "_logs", "_view")
 
-    def __init__(self, barrier: ReadBarrier, view: ClusterView) -> None:
+    def __init__(self, barrier: ReadBarrier, view: RangesView) -> None:
         self._barrier = barrier
         self._view = view
         self._logs: dict[Partition, object] = {}

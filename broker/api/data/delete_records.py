@@ -10,8 +10,8 @@ from typing import Any
 
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DeleteRecordsPartition, DeleteRecordsRequest
 
@@ -38,7 +38,7 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
             call.answer(topics=(result for result in results))
 
     def report(
-        name: str, topic: TopicView | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
+        name: str, topic: ReplicatedTopic | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
     ) -> None:
         """`error` applies to the partitions that passed their checks."""
 
@@ -80,7 +80,7 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
     arrived()
 
 
-def _offset(node: DataContext, topic: TopicView | None, wanted: DeleteRecordsPartition) -> int:
+def _offset(node: DataContext, topic: ReplicatedTopic | None, wanted: DeleteRecordsPartition) -> int:
     partition = node.topics.partition(topic, wanted.partition_index)
     assert topic is not None
     view = node.cluster

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Protocol
 
-from broker.metadata.cluster_view import NO_NODE, Broker, ClusterView
+from broker.metadata.cluster_view import NO_NODE, Broker
+from broker.replicas.view import RangesView
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 from wire.packing import NodeEndpoint
@@ -23,7 +24,7 @@ class Hinted(Protocol):
 
 
 def name_leader(
-    view: ClusterView, partition: Partition | None, result: Hinted, *, even_self: bool = False
+    view: RangesView, partition: Partition | None, result: Hinted, *, even_self: bool = False
 ) -> None:
     """Put the current leader and its epoch into the result, if one is known.
 

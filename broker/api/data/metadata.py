@@ -7,13 +7,15 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import AdminContext, NodeContext, TopicAdmin
+from broker.api.context import NodeContext
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.config import topic_names
+from broker.controller.controller import Controller
+from broker.controller.topic_changes import ControllerTopics
 from broker.metadata.cluster_view import NO_NODE, on_listener
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import CREATE_TOPIC_COST_US
+from broker.replicas.topics import ReplicatedTopic
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import MetadataRequest, MetadataRequestTopic
@@ -23,7 +25,7 @@ TOPIC_ID_VERSION = 12
 _LEADERSHIP_COST_US = 20
 
 
-def handle(node: AdminContext, call: Call, request: MetadataRequest) -> None:
+def handle(node: Controller, call: Call, request: MetadataRequest) -> None:
     """Answer on the controller, which creates missing topics if the request and the settings allow it."""
     may_create = node.config.auto_create_topics and getattr(request, "allow_auto_topic_creation", True)
     describe(node, call, request, node.topics if may_create else None)
@@ -31,7 +33,7 @@ def handle(node: AdminContext, call: Call, request: MetadataRequest) -> None:
 
 @stepwise
 def describe(
-    node: NodeContext, call: Call, request: MetadataRequest, creator: TopicAdmin | None = None
+    node: NodeContext, call: Call, request: MetadataRequest, creator: ControllerTopics | None = None
 ) -> Steps[None]:
     """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
     wanted = request.topics
@@ -58,7 +60,7 @@ def describe(
         if not waiting:
             _answer(node, call, found, cluster_asked)
 
-    def created(name: str, result: TopicView | KafkaError) -> None:
+    def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         if isinstance(result, KafkaError):
             found.append(_absent(call, name, None, result.code))
         else:
@@ -108,7 +110,7 @@ def leadership(node: NodeContext, call: Call, partition: Partition, down: Collec
     }
 
 
-def _topic(node: NodeContext, call: Call, topic: TopicView, asked: bool) -> Any:
+def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, asked: bool) -> Any:
     down = node.cluster.down_nodes()
     return call.build(
         "MetadataResponseTopic",

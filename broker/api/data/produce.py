@@ -14,11 +14,11 @@ from typing_extensions import Buffer
 from broker.api.context import DataContext
 from broker.api.data import leader_hints, retried_batches
 from broker.api.data.produce_response import ProduceState, finish
-from broker.metadata.cluster_view import ClusterView
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
+from broker.replicas.topics import ReplicatedTopic
 from broker.replicas.transactions.read_barrier import prepared_transactions
+from broker.replicas.view import RangesView
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
 from txn.keys import TxnKey
@@ -92,7 +92,7 @@ def _pause(node: DataContext, state: ProduceState, cost_us: int = 0) -> Steps[No
 
 
 def _validate_in_worker(
-    state: ProduceState, topic: TopicView, part: ProducePartitionProduceData
+    state: ProduceState, topic: ReplicatedTopic, part: ProducePartitionProduceData
 ) -> Steps[_Validated]:
     allow_zstd = state.call.version >= ZSTD_VERSION
     validate = partial(validate_batch, part.records, topic.rules, state.now_ms, allow_zstd)
@@ -117,7 +117,7 @@ def _resumed(node: DataContext, state: ProduceState) -> None:
 def _append(
     node: DataContext,
     state: ProduceState,
-    topic: TopicView | None,
+    topic: ReplicatedTopic | None,
     key: Any,
     part: ProducePartitionProduceData,
     validated: _Validated | None,
@@ -224,7 +224,7 @@ def _rejected(
 
 
 def _append_plain(
-    view: ClusterView, partition: Partition, header: BatchHeader, records: Any, *, overtakes: bool
+    view: RangesView, partition: Partition, header: BatchHeader, records: Any, *, overtakes: bool
 ) -> Appended:
     """Append a non-transactional batch.
 

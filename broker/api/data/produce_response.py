@@ -6,8 +6,9 @@ from functools import partial
 
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
-from broker.metadata.cluster_view import NO_NODE, ClusterView, ReplicaWait, on_listener
+from broker.metadata.cluster_view import NO_NODE, ReplicaWait, on_listener
 from broker.net.call import Call
+from broker.replicas.view import RangesView
 from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
@@ -41,7 +42,7 @@ class ProduceState:
         "written",
     )
 
-    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: ClusterView) -> None:
+    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: RangesView) -> None:
         self.call = call
         self.view = view
         self.transactional_id: str | None = request.transactional_id

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
 from broker.api.operations import GROUP, allowed
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import ConsumerMemberDescription
 from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
@@ -24,7 +25,7 @@ def handle(node: ShardsContext, call: Call, request: ConsumerGroupDescribeReques
     )
 
 
-def _group(node: CoordinatorContext | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
     if isinstance(node, ErrorCode):
         return call.build("DescribedGroup", error_code=node, group_id=group_id)
     group = node.groups.describe_consumer_group(group_id)
@@ -48,7 +49,7 @@ def _group(node: CoordinatorContext | ErrorCode, call: Call, group_id: str, aske
     )
 
 
-def _member(node: CoordinatorContext, call: Call, member: ConsumerMemberDescription) -> Any:
+def _member(node: CoordinatorShard, call: Call, member: ConsumerMemberDescription) -> Any:
     return call.build(
         "Member",
         member_id=member.member_id,
@@ -65,7 +66,7 @@ def _member(node: CoordinatorContext, call: Call, member: ConsumerMemberDescript
     )
 
 
-def _assignment(node: CoordinatorContext, call: Call, partitions: Any) -> Any:
+def _assignment(node: CoordinatorShard, call: Call, partitions: Any) -> Any:
     topics = ((node.topics.get_by_id(topic_id), numbers) for topic_id, numbers in partitions.items())
     return call.build(
         "Assignment",

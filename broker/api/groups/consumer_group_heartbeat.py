@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import HeartbeatRequest, HeartbeatResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
@@ -14,7 +14,7 @@ from wire.request_types import ConsumerGroupHeartbeatRequest
 NAMES_ITSELF_VERSION = 1
 
 
-def handle(node: CoordinatorContext, call: Call, request: ConsumerGroupHeartbeatRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRequest) -> None:
     def reply(result: HeartbeatResult) -> None:
         call.answer(
             error_code=result.error,

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
@@ -47,7 +48,7 @@ def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Ste
     arrived()
 
 
-def delete_group(node: CoordinatorContext, group_id: str, reply: Any) -> None:
+def delete_group(node: CoordinatorShard, group_id: str, reply: Any) -> None:
     """Delete the offsets, then the group. A crash in between leaves an empty group without offsets."""
     group = group_views.describe(node, group_id)
     if group is None:

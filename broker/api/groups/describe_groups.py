@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
 from broker.api.operations import GROUP, allowed
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
 from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
@@ -23,7 +24,7 @@ def handle(node: ShardsContext, call: Call, request: DescribeGroupsRequest) -> S
     )
 
 
-def _group(node: CoordinatorContext | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
     if isinstance(node, ErrorCode):
         return call.build("DescribedGroup", error_code=node, group_id=group_id)
     group = group_views.describe(node, group_id)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
 from wire.request_types import HeartbeatRequest
 
 
-def handle(node: CoordinatorContext, call: Call, request: HeartbeatRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: HeartbeatRequest) -> None:
     code = node.groups.heartbeat(
         request.group_id,
         request.generation_id,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import JoinRequest, JoinResult
 from broker.net.call import Call
 from wire.codec.building import to_ms
@@ -16,7 +16,7 @@ MAX_PROTOCOLS = 100
 """Clients offer a few assignors. Every rebalance compares the lists of all members."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: JoinGroupRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: JoinGroupRequest) -> None:
     def reply(result: JoinResult) -> None:
         protocol_name = result.protocol_name
         if protocol_name is None and call.version < NULLABLE_PROTOCOL_VERSION:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import LeaveRequest, LeaveResult, LeavingMember
 from broker.net.call import Call, Steps, stepwise
 from wire.request_types import LeaveGroupRequest
@@ -14,7 +14,7 @@ MEMBERS_PER_STEP = 500
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: LeaveGroupRequest) -> Steps[None]:
+def handle(node: CoordinatorShard, call: Call, request: LeaveGroupRequest) -> Steps[None]:
     def leave(members: list[LeavingMember]) -> LeaveResult:
         leaving = LeaveRequest(group_id=request.group_id, members=members)
         result = node.groups.leave(leaving, node.scheduler.monotonic_ms())

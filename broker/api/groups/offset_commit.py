@@ -7,11 +7,11 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import CoordinatorContext
 from broker.api.waits import catch_up_on_topics
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
-from broker.metadata.topic import TopicView
 from broker.net.call import Call, Steps, stepwise
+from broker.replicas.topics import ReplicatedTopic
 from txn.store import StoreFailed
 from wire.errors import ErrorCode
 from wire.request_types import OffsetCommitRequest
@@ -21,7 +21,7 @@ TOPIC_ID_VERSION = 10
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: OffsetCommitRequest) -> Steps[None]:
+def handle(node: CoordinatorShard, call: Call, request: OffsetCommitRequest) -> Steps[None]:
     checked = yield from check_offsets(node, request.topics)
     generation = getattr(request, "generation_id_or_member_epoch", -1)
     refused = node.groups.validate_offset_commit(
@@ -64,7 +64,7 @@ def topic_key(topic: Any) -> str | UUID | None:
     return key
 
 
-def empty_group_error(node: CoordinatorContext, group_id: str, refused: ErrorCode) -> ErrorCode:
+def empty_group_error(node: CoordinatorShard, group_id: str, refused: ErrorCode) -> ErrorCode:
     """Return UNKNOWN_MEMBER_ID instead of `refused` for a group that has only offsets. Kafka treats it as empty."""
     if refused not in (ErrorCode.illegal_generation, ErrorCode.group_id_not_found):
         return refused
@@ -84,16 +84,14 @@ class CheckedOffsets:
 
     def __init__(self) -> None:
         self.codes: Codes = {}
-        self.topics: dict[str | UUID | None, TopicView] = {}
+        self.topics: dict[str | UUID | None, ReplicatedTopic] = {}
         self.offsets: dict[PartitionId, Offset] = {}
 
     def partitions(self) -> Iterator[tuple[UUID, int]]:
         """The partitions of existing topics that the request names."""
         return ((self.topics[key].id, index) for key, index in self.codes if key in self.topics)
 
-    def accepted(
-        self, node: CoordinatorContext, refused: ErrorCode
-    ) -> tuple[Codes, dict[PartitionId, Offset]]:
+    def accepted(self, node: CoordinatorShard, refused: ErrorCode) -> tuple[Codes, dict[PartitionId, Offset]]:
         """Return the codes and the offsets to commit now. `refused` is the group's verdict on the request."""
         if refused is not ErrorCode.none:
             return dict.fromkeys(self.codes, refused), {}
@@ -107,7 +105,7 @@ class CheckedOffsets:
         return self.codes, self.offsets
 
 
-def check_offsets(node: CoordinatorContext, topics: Any) -> Steps[CheckedOffsets]:
+def check_offsets(node: CoordinatorShard, topics: Any) -> Steps[CheckedOffsets]:
     """Check that each partition exists and that its metadata is within the limit."""
     yield from catch_up_on_topics(
         node, ((topic_key(topic), one.partition_index) for topic in topics for one in topic.partitions)

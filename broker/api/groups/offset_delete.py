@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
 from broker.api.waits import catch_up_on_topics
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
 from txn.store import StoreFailed
@@ -13,7 +13,7 @@ from wire.request_types import OffsetDeleteRequest
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: OffsetDeleteRequest) -> Steps[None]:
+def handle(node: CoordinatorShard, call: Call, request: OffsetDeleteRequest) -> Steps[None]:
     if not request.group_id:
         call.answer(error_code=ErrorCode.invalid_group_id, topics=())
         return

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
 from broker.api.waits import result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
@@ -92,7 +92,7 @@ def _catch_up(shards: dict[str, CoordinatorShard | ErrorCode], stable: bool) -> 
 
 
 def _group(
-    node: CoordinatorContext | ErrorCode,
+    node: CoordinatorShard | ErrorCode,
     call: Call,
     group: OffsetFetchRequestGroup,
     stable: bool,
@@ -110,7 +110,7 @@ def _group(
 
 
 def _topics(
-    node: CoordinatorContext, call: Call, group_id: str, wanted: Any, stable: bool, seen: _Seen, name: str
+    node: CoordinatorShard, call: Call, group_id: str, wanted: Any, stable: bool, seen: _Seen, name: str
 ) -> Iterator[Any]:
     by_id = call.version >= TOPIC_ID_VERSION
     partition_name = name.replace("Topic", "Partition")
@@ -154,7 +154,7 @@ def _topics(
             yield topic(one.name, one.name, one.partition_indexes)
 
 
-def _offset(node: CoordinatorContext, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:
+def _offset(node: CoordinatorShard, group_id: str, at: TopicPartition, stable: bool) -> dict[str, Any]:
     if node.store.failure is not None:
         return _nothing(ErrorCode.coordinator_not_available)
     if stable and node.offsets.is_pending(group_id, *at):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups import SyncRequest, SyncResult
 from broker.net.call import Call
 from wire.request_types import SyncGroupRequest
@@ -10,7 +10,7 @@ from wire.request_types import SyncGroupRequest
 PROTOCOL_REQUIRED_VERSION = 5
 
 
-def handle(node: CoordinatorContext, call: Call, request: SyncGroupRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: SyncGroupRequest) -> None:
     def reply(result: SyncResult) -> None:
         call.answer(
             error_code=result.error,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ipaddress
 from typing import Any, Final
 
-from broker.api.context import AdminContext
 from broker.api.security.changes import (
     READ_COST_US,
     WRITE_COST_US,
@@ -15,6 +14,7 @@ from broker.api.security.changes import (
     result,
     write,
 )
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from broker.security import records
 from txn.store import Delete
@@ -26,7 +26,7 @@ MAX_NAME_CHARS: Final = 1_024
 
 
 @stepwise
-def describe(node: AdminContext, call: Call, request: DescribeAclsRequest) -> Steps[None]:
+def describe(node: Controller, call: Call, request: DescribeAclsRequest) -> Steps[None]:
     try:
         found = yield from _matching(node, _filter(node, request))
     except KafkaError as refused:
@@ -40,7 +40,7 @@ def describe(node: AdminContext, call: Call, request: DescribeAclsRequest) -> St
 
 
 @stepwise
-def create(node: AdminContext, call: Call, request: CreateAclsRequest) -> Steps[None]:
+def create(node: Controller, call: Call, request: CreateAclsRequest) -> Steps[None]:
     results = []
     for creation in request.creations:
         try:
@@ -56,7 +56,7 @@ def create(node: AdminContext, call: Call, request: CreateAclsRequest) -> Steps[
 
 
 @stepwise
-def delete(node: AdminContext, call: Call, request: DeleteAclsRequest) -> Steps[None]:
+def delete(node: Controller, call: Call, request: DeleteAclsRequest) -> Steps[None]:
     """Serve DeleteAcls.
 
     An ACL that several filters match is reported for the first of them.
@@ -76,7 +76,7 @@ def delete(node: AdminContext, call: Call, request: DeleteAclsRequest) -> Steps[
     yield from answer_when_durable(node, call, "filter_results", results)
 
 
-def _matching(node: AdminContext, selected: AclFilter) -> Steps[list[Acl]]:
+def _matching(node: Controller, selected: AclFilter) -> Steps[list[Acl]]:
     found = []
     for acl in records.all_acls(node.store):
         if selected.matches(acl):
@@ -98,14 +98,14 @@ def _entry(acl: Acl) -> dict[str, Any]:
     }
 
 
-def _require_authorization(node: AdminContext) -> None:
+def _require_authorization(node: Controller) -> None:
     if not node.config.security.authorization:
         raise KafkaError(
             ErrorCode.security_disabled, "authorization is off; set security.authorization = true"
         )
 
 
-def _filter(node: AdminContext, fields: Any) -> AclFilter:
+def _filter(node: Controller, fields: Any) -> AclFilter:
     _require_authorization(node)
     try:
         return AclFilter(
@@ -121,7 +121,7 @@ def _filter(node: AdminContext, fields: Any) -> AclFilter:
         raise KafkaError(ErrorCode.invalid_request, str(error)) from None
 
 
-def _validated(node: AdminContext, creation: Any) -> Acl:
+def _validated(node: Controller, creation: Any) -> Acl:
     _require_authorization(node)
     try:
         acl = Acl.from_codes(

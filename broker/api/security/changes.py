@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps
 from broker.net.pacing import Step
 from txn.store import Op, StoreFailed
@@ -20,7 +20,7 @@ READ_COST_US: Final = 10
 WRITE_COST_US: Final = 100
 
 
-def write(node: AdminContext, op: Op) -> None:
+def write(node: Controller, op: Op) -> None:
     """Apply one change. Raises KafkaError."""
     try:
         node.store.apply([op])
@@ -28,14 +28,14 @@ def write(node: AdminContext, op: Op) -> None:
         raise _storage_error(failure) from failure
 
 
-def check_room(node: AdminContext, prefix: str, limit: int, what: str) -> None:
+def check_room(node: Controller, prefix: str, limit: int, what: str) -> None:
     """Raise KafkaError(POLICY_VIOLATION) if the store already has `limit` records with this prefix."""
     if node.store.count(prefix) >= limit:
         raise KafkaError(ErrorCode.policy_violation, f"the cluster has its limit of {limit} {what}")
 
 
 def answer_when_durable(
-    node: AdminContext, call: Call, field: str, results: Sequence[dict[str, Any]]
+    node: Controller, call: Call, field: str, results: Sequence[dict[str, Any]]
 ) -> Steps[None]:
     """Respond when everything written so far is durable and in force on this node, or has failed.
 

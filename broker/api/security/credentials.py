@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Final
 
-from broker.api.context import AdminContext
 from broker.api.security.changes import (
     READ_COST_US,
     WRITE_COST_US,
@@ -18,6 +17,7 @@ from broker.api.security.changes import (
     result,
     write,
 )
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from broker.security import records
 from broker.security.caller import MAX_USER_NAME_CHARS, is_valid_user_name
@@ -30,7 +30,7 @@ MAX_SALT_BYTES: Final = 256
 
 
 @stepwise
-def describe(node: AdminContext, call: Call, request: DescribeUserScramCredentialsRequest) -> Steps[None]:
+def describe(node: Controller, call: Call, request: DescribeUserScramCredentialsRequest) -> Steps[None]:
     security = node.config.security
     names = [user.name for user in request.users or ()] or records.user_names(node.store, security)
     results: list[dict[str, Any]] = []
@@ -52,7 +52,7 @@ def describe(node: AdminContext, call: Call, request: DescribeUserScramCredentia
 
 
 @stepwise
-def alter(node: AdminContext, call: Call, request: AlterUserScramCredentialsRequest) -> Steps[None]:
+def alter(node: Controller, call: Call, request: AlterUserScramCredentialsRequest) -> Steps[None]:
     """All changes to one user succeed or fail together."""
     changes: dict[str, list[Any]] = {}
     requested: tuple[Any, ...] = (*request.deletions, *request.upsertions)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any, Final
 
-from broker.api.context import AdminContext
 from broker.api.security.changes import (
     READ_COST_US,
     WRITE_COST_US,
@@ -15,6 +14,7 @@ from broker.api.security.changes import (
     result,
     write,
 )
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from broker.security import records
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind
@@ -30,7 +30,7 @@ _EXACT, _DEFAULT, _ANY = 0, 1, 2
 
 
 @stepwise
-def describe(node: AdminContext, call: Call, request: DescribeClientQuotasRequest) -> Steps[None]:
+def describe(node: Controller, call: Call, request: DescribeClientQuotasRequest) -> Steps[None]:
     components = {one.entity_type: one for one in request.components}
     if len(components) < len(request.components) or not all(map(_is_valid, request.components)):
         call.answer(
@@ -73,7 +73,7 @@ def _matches(component: Any, name: str) -> bool:
 
 
 @stepwise
-def alter(node: AdminContext, call: Call, request: AlterClientQuotasRequest) -> Steps[None]:
+def alter(node: Controller, call: Call, request: AlterClientQuotasRequest) -> Steps[None]:
     seen: set[QuotaEntity] = set()
     results = []
     for entry in request.entries:

@@ -7,9 +7,10 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
 from broker.api.transactions.txn_errors import code_for
 from broker.api.waits import catch_up_on_topics
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import (
@@ -122,7 +123,7 @@ def _add(
         node.coordinator.admission.add_partitions(name, producer_id, epoch, wanted, done)
 
 
-def _exists(node: CoordinatorContext, at: tuple[str, int]) -> bool:
+def _exists(node: CoordinatorShard, at: tuple[str, int]) -> bool:
     topic = node.topics.get(at[0])
     return topic is not None and 0 <= at[1] < len(topic.partitions)
 

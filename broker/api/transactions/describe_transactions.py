@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import CoordinatorContext, ShardsContext
+from broker.api.context import ShardsContext
 from broker.api.transactions.transaction_states import state_name
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
 from wire.errors import ErrorCode
 from wire.request_types import DescribeTransactionsRequest
@@ -21,7 +22,7 @@ def handle(node: ShardsContext, call: Call, request: DescribeTransactionsRequest
     )
 
 
-def _state(node: CoordinatorContext | ErrorCode, call: Call, name: str) -> Any:
+def _state(node: CoordinatorShard | ErrorCode, call: Call, name: str) -> Any:
     held = None if isinstance(node, ErrorCode) else node.coordinator.get(name)
     if held is None:
         code = ErrorCode.transactional_id_not_found if name else ErrorCode.invalid_request

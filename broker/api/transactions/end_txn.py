@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
 from broker.api.transactions.txn_errors import code_for
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
 from txn.core.identities import Identity
 from wire.codec.end_txn_codec import encode_end_txn_success
@@ -13,7 +13,7 @@ from wire.request_types import EndTxnRequest
 BUMP_VERSION = 5
 
 
-def handle(node: CoordinatorContext, call: Call, request: EndTxnRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: EndTxnRequest) -> None:
     def reply(result: Identity | KafkaError) -> None:
         if isinstance(result, Identity):
             call.answer_raw(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from broker.api.context import CoordinatorContext
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
 from broker.security.caller import ANONYMOUS
 from txn.core.identities import Identity, InitRequest, check_identity, refusals
@@ -17,7 +17,7 @@ PRODUCER_FENCED_VERSION = 4
 """Older clients get INVALID_PRODUCER_EPOCH instead of PRODUCER_FENCED."""
 
 
-def handle(node: CoordinatorContext, call: Call, request: InitProducerIdRequest) -> None:
+def handle(node: CoordinatorShard, call: Call, request: InitProducerIdRequest) -> None:
     """Serve a request with a transactional id."""
     assert request.transactional_id is not None
     node.coordinator.init_producer(

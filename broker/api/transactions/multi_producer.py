@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from broker.api.context import CoordinatorContext
 from broker.api.waits import catch_up_on_topics
+from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Steps, stepwise
 from txn.multi_producer.state import GroupOutcome
@@ -13,7 +13,7 @@ from wire.errors import ErrorCode, KafkaError
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: messages.Request) -> Steps[None]:
+def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Steps[None]:
     def reply(result: GroupOutcome | KafkaError) -> None:
         if isinstance(result, KafkaError):
             _answer(call, messages.Response(error=int(result.code), message=result.message))
@@ -80,9 +80,7 @@ def _winner(member: messages.Member) -> tuple[str, int, int]:
     return member.transactional_id, member.producer_id, member.epoch
 
 
-def _offsets(
-    node: CoordinatorContext, request: messages.Commit
-) -> Steps[dict[str, dict[PartitionId, Offset]]]:
+def _offsets(node: CoordinatorShard, request: messages.Commit) -> Steps[dict[str, dict[PartitionId, Offset]]]:
     yield from catch_up_on_topics(node, ((one.topic, one.partition) for one in request.offsets))
     by_group: dict[str, dict[PartitionId, Offset]] = {}
     for one in request.offsets:
@@ -95,7 +93,7 @@ def _offsets(
     return by_group
 
 
-def _describe(node: CoordinatorContext, call: Call, sink: str) -> None:
+def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
     groups = node.coordinator.multi_producer
     last = groups.last_done(sink)
     undecided = tuple(

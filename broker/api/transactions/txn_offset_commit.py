@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from broker.api.context import CoordinatorContext
 from broker.api.groups.offset_commit import CheckedOffsets, Codes, check_offsets, empty_group_error
 from broker.api.transactions.txn_errors import code_for
 from broker.api.waits import result_of
+from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import Step
 from txn.keys import TxnKey
@@ -20,13 +20,13 @@ MEMBER_VERSION = 3
 
 
 @stepwise
-def handle(node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
+def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
     checked = yield from check_offsets(node, request.topics)
     yield from _commit(node, call, request, checked, None)
 
 
 def _commit(
-    node: CoordinatorContext,
+    node: CoordinatorShard,
     call: Call,
     request: TxnOffsetCommitRequest,
     checked: CheckedOffsets,
@@ -88,12 +88,12 @@ def _commit(
         )
 
 
-def _pause(node: CoordinatorContext, resume: Step) -> None:
+def _pause(node: CoordinatorShard, resume: Step) -> None:
     node.scheduler.call_later(AGAIN_MS, resume)
 
 
 def _validate(
-    node: CoordinatorContext, call: Call, request: TxnOffsetCommitRequest, checked: CheckedOffsets
+    node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest, checked: CheckedOffsets
 ) -> ErrorCode:
     """Return the consumer group's verdict on the member that the request names."""
     if not request.group_id:

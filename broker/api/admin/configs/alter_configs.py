@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from broker.api.admin.configs.config_resources import Resource, alter
-from broker.api.context import AdminContext
+from broker.controller.controller import Controller
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import AlterConfigsRequest, AlterConfigsResource
 
 
-def handle(node: AdminContext, call: Call, request: AlterConfigsRequest) -> None:
+def handle(node: Controller, call: Call, request: AlterConfigsRequest) -> None:
     alter(node, call, request, _replaced)
 
 

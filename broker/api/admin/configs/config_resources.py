@@ -11,11 +11,12 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, Protocol
 
-from broker.api.context import AdminContext, NodeContext
+from broker.api.context import NodeContext
 from broker.config import group_settings, topic_names, topic_settings
 from broker.config.value_types import ConfigType
-from broker.metadata.topic import TopicView
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
+from broker.replicas.topics import ReplicatedTopic
 from txn import keys
 from wire.errors import ErrorCode, KafkaError
 
@@ -50,7 +51,7 @@ class Resource(Protocol):
 
 
 class _TopicResource:
-    def __init__(self, node: AdminContext, topic: TopicView) -> None:
+    def __init__(self, node: Controller, topic: ReplicatedTopic) -> None:
         self._node = node
         self._topic = topic
 
@@ -73,7 +74,7 @@ class _TopicResource:
 
 
 class _BrokerResource:
-    def __init__(self, node: AdminContext, name: str) -> None:
+    def __init__(self, node: Controller, name: str) -> None:
         self._node = node
         self._level, self._record = node.settings_of(name)
 
@@ -91,7 +92,7 @@ class _BrokerResource:
 
 
 class _GroupResource:
-    def __init__(self, node: AdminContext, group_id: str) -> None:
+    def __init__(self, node: Controller, group_id: str) -> None:
         self._node = node
         self._group_id = group_id
 
@@ -115,7 +116,7 @@ def check_group_id(name: str) -> str:
     return name
 
 
-def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
+def find_resource(node: Controller, kind: int, name: str) -> Resource:
     """Return the resource that a request names.
 
     Raises:
@@ -132,7 +133,7 @@ def find_resource(node: AdminContext, kind: int, name: str) -> Resource:
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def find_topic(node: NodeContext, name: str) -> TopicView:
+def find_topic(node: NodeContext, name: str) -> ReplicatedTopic:
     """Return a topic. Raises KafkaError: INVALID_TOPIC_EXCEPTION or UNKNOWN_TOPIC_OR_PARTITION."""
     topic_names.check_legal(name)
     topic = node.topics.get(name)
@@ -143,7 +144,7 @@ def find_topic(node: NodeContext, name: str) -> TopicView:
 
 @stepwise
 def alter(
-    node: AdminContext, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
+    node: Controller, call: Call, request: Any, changed: Callable[[Resource, Any], dict[str, str | None]]
 ) -> Steps[None]:
     """Alter every resource of a request. `changed` returns a resource's complete new settings."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from broker.api.admin.configs.config_resources import Resource, alter
-from broker.api.context import AdminContext
 from broker.config.value_types import split_list
+from broker.controller.controller import Controller
 from broker.net.call import Call
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import IncrementalAlterConfigsAlterConfigsResource, IncrementalAlterConfigsRequest
@@ -12,7 +12,7 @@ from wire.request_types import IncrementalAlterConfigsAlterConfigsResource, Incr
 _SET, _DELETE, _APPEND, _SUBTRACT = 0, 1, 2, 3
 
 
-def handle(node: AdminContext, call: Call, request: IncrementalAlterConfigsRequest) -> None:
+def handle(node: Controller, call: Call, request: IncrementalAlterConfigsRequest) -> None:
     alter(node, call, request, _changed)
 
 
