@@ -23,6 +23,8 @@ from wire.errors import ErrorCode
 
 RETRY_MS: Final = 100
 """A request is repeated when it has had no response for one whole period of this length."""
+MAX_DEFERRED_PERIODS: Final = 4
+"""The records and entries of resolution wait at most so many periods for a commit whose flush they can share."""
 
 
 class Scope(NamedTuple):

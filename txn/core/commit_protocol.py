@@ -45,7 +45,7 @@ class CommitProtocol:
         self.committing: set[Transaction] = set()
         """Transactions between the start of their commit and their outcome."""
         self.votes = Votes(store, scheduler, routes)
-        self.resolution = Resolution(store, scheduler, routes, shard)
+        self.resolution = Resolution(store, scheduler, routes, shard, self.votes.is_waiting)
         self._store = store
         self._scheduler = scheduler
         self._in_doubt: set[keys.TxnKey] = set()

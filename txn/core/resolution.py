@@ -21,7 +21,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.routes import LOST, Routes
-from txn.messages import RETRY_MS, Committed, Resolve, Resolved
+from txn.messages import MAX_DEFERRED_PERIODS, RETRY_MS, Committed, Resolve, Resolved
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import State, Transaction
 
@@ -29,7 +29,7 @@ CARRIED_RECORDS: Final = 100
 """The most deletions, and the most participants in COMMITTED records, that are added to a commit's batch."""
 BATCH_RECORDS: Final = 1_000
 """The same for a batch of their own, which blocks the event loop for a few milliseconds."""
-COMMIT_RETRY_PASSES: Final = 5
+COMMIT_RETRY_PASSES: Final = MAX_DEFERRED_PERIODS + 1
 """A participant delays the entry for a commit and its flush, so `Resolve` is repeated only after this many passes."""
 
 
@@ -43,9 +43,21 @@ class _Resolving(Struct, eq=False):
 
 
 class Resolution:
-    """Resolves a shard's finished transactions, in one pass per `RETRY_MS` while there are any."""
+    """Resolves a shard's finished transactions, in one pass per `RETRY_MS` while there are any.
 
-    def __init__(self, store: MetaStore, scheduler: Scheduler, routes: Routes, shard: int) -> None:
+    Args:
+        is_committing: Returns whether a commit is waiting for its flush.
+    """
+
+    def __init__(
+        self,
+        store: MetaStore,
+        scheduler: Scheduler,
+        routes: Routes,
+        shard: int,
+        is_committing: Callable[[], bool],
+    ) -> None:
+        self._is_committing = is_committing
         self._store = store
         self._scheduler = scheduler
         self._routes = routes
@@ -57,8 +69,10 @@ class Resolution:
         """COMMITTED records that the store has yet to commit, with the lsn of their batch."""
         self._resolving: dict[keys.TxnKey, _Resolving] = {}
         self._deletions: list[Op] = []
-        self._was_carried = False
-        """Whether a commit's batch has taken records along since the last pass."""
+        self._has_committed = False
+        """Since the last pass."""
+        self._deferred_passes = 0
+        """Since records were last written."""
         self._timer: Timer | None = None
 
     # fault point: resolution.committed
@@ -69,7 +83,7 @@ class Resolution:
             lsn: The position of its COMMITTED record, if the caller has written that.
         """
         key = transaction.key
-        self.outcomes[key] = True
+        self.outcomes[key] = self._has_committed = True
         if lsn is None:
             self._unrecorded.append(transaction)
         else:
@@ -91,7 +105,7 @@ class Resolution:
 
     def take_records(self, limit: int = CARRIED_RECORDS) -> tuple[list[Op], list[Transaction]]:
         """Return operations for the caller's next batch, and the transactions to pass to `recorded` afterwards."""
-        self._was_carried = True
+        self._deferred_passes = 0
         ops = self._deletions[:limit]
         del self._deletions[:limit]
         transactions = []
@@ -162,12 +176,18 @@ class Resolution:
 
     def _arm(self) -> None:
         if self._timer is None:
-            self._was_carried = False
+            self._has_committed = False
             self._timer = self._scheduler.call_later(RETRY_MS, self._pass)
 
     def _pass(self) -> None:
         self._timer = None
-        if not self._was_carried or max(len(self._unrecorded), len(self._deletions)) > CARRIED_RECORDS:
+        self._deferred_passes += 1
+        # Another commit is likely to follow a recent one, and would have to wait for the flush of these records.
+        if (
+            not (self._has_committed or self._is_committing())
+            or self._deferred_passes >= MAX_DEFERRED_PERIODS
+            or max(len(self._unrecorded), len(self._deletions)) > CARRIED_RECORDS
+        ):
             self._write_records()
         due = []
         for resolving in self._resolving.values():

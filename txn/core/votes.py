@@ -44,6 +44,9 @@ class Votes:
         self._ballots: dict[keys.TxnKey, _Ballot] = {}
         self._timer: Timer | None = None
 
+    def is_waiting(self) -> bool:
+        return bool(self._ballots)
+
     # fault point: votes.collect
     def collect(self, transaction: Transaction, lsn: int, done: Callable[[KafkaError | None], None]) -> None:
         """Send Prepare to all participants while the store commits up to `lsn`.

@@ -16,6 +16,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler, Timer
 from txn.keys import TxnKey, shard_of_seq
 from txn.messages import (
+    MAX_DEFERRED_PERIODS,
     RETRY_MS,
     Committed,
     Join,
@@ -121,6 +122,11 @@ class Participant:
         self._inquiries: dict[int, Inquiry] = {}
         self._resolves: list[tuple[Resolve, SendToCoordinator]] = []
         """Commits that wait to share the write and the flush of the next Prepare entry."""
+        self._deferred_periods = 0
+        self._preparing: dict[TxnKey, dict[Prepare, SendToCoordinator]] = {}
+        """The requests that wait for a Prepare entry to be committed."""
+        self._has_voted = False
+        """In this period of the retry timer."""
         self._retry_timer: Timer | None = None
         self._orphan_timer: Timer | None = None
         self._orphan_inquiry: Inquiry | None = None
@@ -236,20 +242,30 @@ class Participant:
         if request.joined.term > self.scope.term:
             return  # This leader is deposed.
         self._close_transaction(request.key)
-        if self._log.vote(request.key, request.joined) is not None:
-            self._vote(request, reply, None)
-            return
-        if self._resolves:
-            self._write_outcomes()
-        self._log.prepare(request.key, partial(self._vote, request, reply))
+        key = request.key
+        if key in self._preparing:
+            self._preparing[key][request] = reply  # A second entry would start a second flush.
+        elif not self._vote(request, reply):
+            if self._resolves:
+                self._write_outcomes()
+            self._preparing[key] = {request: reply}
+            self._log.prepare(key, partial(self._on_prepared, key))
 
-    def _vote(self, request: Prepare, reply: SendToCoordinator, error: Exception | None) -> None:
+    def _on_prepared(self, key: TxnKey, error: Exception | None) -> None:
+        self._has_voted = True
         if self._orphan_timer is None:
             self._arm_orphan_check()
+        for request, reply in self._preparing.pop(key).items():
+            if error is None:
+                self._vote(request, reply)
+
+    def _vote(self, request: Prepare, reply: SendToCoordinator) -> bool:
+        """Send the vote if the log has one."""
         key, joined = request.key, request.joined
-        loss_term = self._log.vote(key, joined) if error is None else None
+        loss_term = self._log.vote(key, joined)
         if loss_term is not None:
             reply(Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, loss_term))
+        return loss_term is not None
 
     # Outcomes.
 
@@ -272,7 +288,7 @@ class Participant:
     # fault point: participant.write-outcomes
     def _write_outcomes(self) -> None:
         # Appended even for unknown transactions: only a committed entry shows that this leader's log is current.
-        resolves, self._resolves = self._resolves, []
+        resolves, self._resolves, self._deferred_periods = self._resolves, [], 0
         committed = [key for request, _ in resolves for key in request.committed]
         aborted = [key for request, _ in resolves for key in request.aborted]
         self._log.resolve(committed, aborted, partial(self._on_outcomes_committed, resolves, aborted))
@@ -359,12 +375,16 @@ class Participant:
 
     def _arm_retry(self) -> None:
         if self._retry_timer is None and not self._is_closed:
+            self._has_voted = False
             self._retry_timer = self._scheduler.call_later(RETRY_MS, self._retry)
 
     def _retry(self) -> None:
         self._retry_timer = None
         if self._resolves:
-            self._write_outcomes()
+            # Another commit is likely to follow a recent one, and would have to wait for this entry's flush.
+            self._deferred_periods += 1
+            if not (self._preparing or self._has_voted) or self._deferred_periods >= MAX_DEFERRED_PERIODS:
+                self._write_outcomes()
         for pending in list(self._joins.values()):
             if pending.is_overdue:
                 self._send(pending.request)
@@ -373,7 +393,7 @@ class Participant:
             if inquiry.is_overdue:
                 self._ask(inquiry)
             inquiry.is_overdue = True
-        if self._joins or self._inquiries:
+        if self._joins or self._inquiries or self._resolves:
             self._arm_retry()
 
 

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from itertools import islice
+from unittest.mock import patch
 
 import pytest
 
+from raftish.core.config import Config
+from tests.simulation.cluster.harness import sim_ranges
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, GivenUp, Transactor, all_seen, check
 from tests.simulation.cluster.mutants import txn_mutants
@@ -89,6 +92,19 @@ def test_commit_takes_one_flush_and_two_round_trips(protocol):
         assert max(steps) <= 3 * ROUND_TRIP_MS
         assert FLUSH_MS < commit_ms <= FLUSH_MS + 2 * ROUND_TRIP_MS
     check([scene.producer], all_seen(scene.cluster))
+
+
+@pytest.mark.parametrize("flush_ms", [15, 90, 150])
+def test_resolution_starts_no_flush_between_consecutive_commits(flush_ms):
+    with patch.object(sim_ranges, "RAFT", Config()):  # The simulator's Raft would resend after 100 ms.
+        scene = Scene(2)
+    producer = scene.producer
+    for disk in scene.cluster.disks.values():
+        disk.flush_delay_ms = flush_ms
+    for _ in range(20):
+        for partition in (0, 2, 4):
+            scene.timed(producer.write(partition, [b"v"]))
+        assert scene.timed(producer.end(True)) <= flush_ms + 2 * ROUND_TRIP_MS
 
 
 def test_flushing_each_write_at_once_makes_the_commit_wait_for_a_second_flush():

@@ -6,6 +6,7 @@ import errno
 
 import pytest
 
+from broker.api.groups import find_coordinator
 from broker.metadata.cluster_view import NO_NODE
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
@@ -145,19 +146,18 @@ def test_stopping_node_counts_as_down_at_once_and_until_it_serves_again(scene):
     assert len(cluster.members[scene.leader].replica_manager.active()) == 3 + 3  # the topic's and the shards'
 
 
-def test_node_without_a_controller_closes_the_connection_on_find_coordinator(scene):
+def test_node_without_a_coordinator_closes_the_connection_on_find_coordinator(scene):
     """test_finding_coordinators.py covers this with a real client."""
     cluster = scene.cluster
     question = {"key_type": 0, "key": "g"}
-    assert (
-        cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id
-        == cluster.coordinator_of("g").node_id
-    )
+    cluster.move_coordinator("g", scene.third)
+    cluster.advance(50)
+    assert cluster.ask(scene.third, ApiKey.FIND_COORDINATOR, 3, **question).node_id == scene.third
     cluster.isolate(scene.third)
-    cluster.run_until(lambda: cluster.members[scene.third].view.controller() == NO_NODE)
+    cluster.run_until(lambda: cluster.members[scene.third].view.coordinator("g") == NO_NODE)
     client = cluster.client(scene.third)
     client.send(ApiKey.FIND_COORDINATOR, 3, **question)
-    cluster.advance(10)
+    cluster.advance(find_coordinator.WAIT_MS + 100)
     assert client.closed
     assert not client.answers
 
