@@ -36,6 +36,9 @@ from wire.errors import ErrorCode, KafkaError
 
 ORPHAN_CHECK_MS: Final = 2_000
 """The participant asks about a transaction that has stayed unresolved for one whole period of this length."""
+JOIN_TIMEOUT_MS: Final = 10_000
+"""Well below the clients' request timeout, so that their retries do not pile up while a shard has no leader."""
+_INTERRUPTED: Final = "the leader or the transaction changed while the write waited for its coordinator"
 
 Producer = tuple[int, int]
 """(producer id, producer epoch)"""
@@ -96,7 +99,8 @@ class Inquiry(Struct, eq=False):
 class _PendingJoin(Struct):
     request: Join
     done: Callable[[KafkaError | None], None]
-    is_overdue: bool = False
+    periods: int = 0
+    """How often the retry timer has found it waiting."""
 
 
 class Participant:
@@ -178,7 +182,8 @@ class Participant:
         """Ask the coordinator to let a producer's transaction write here. The arguments are those of `Join`.
 
         `done` is called in a later event-loop iteration: with None once `writers` has the transaction, with the
-        coordinator's refusal, or with NOT_LEADER_OR_FOLLOWER if the transaction or this term ended meanwhile.
+        coordinator's refusal, or with NOT_LEADER_OR_FOLLOWER if the transaction or this term ended meanwhile or
+        `JOIN_TIMEOUT_MS` has passed.
         """
         self._requests = number = self._requests + 1
         loss_term = self._log.loss_term()
@@ -209,7 +214,7 @@ class Participant:
         if writer is None or writer.key < key:
             writer = self.writers[producer] = Writer(key, response.durable, set())
         if writer.key != key:
-            pending.done(_interrupted())
+            pending.done(KafkaError(ErrorCode.not_leader_or_follower, _INTERRUPTED))
             return
         writer.joined.update(request.partitions or (request.name,))
         if self._orphan_timer is None:
@@ -232,8 +237,10 @@ class Participant:
                 if pending.request.producer_id == key[0] and pending.request.epoch == key[1]:
                     self._cancel_join(number)
 
-    def _cancel_join(self, number: int) -> None:
-        self._scheduler.call_soon(self._joins.pop(number).done, _interrupted())
+    def _cancel_join(self, number: int, reason: str = _INTERRUPTED) -> None:
+        pending = self._joins.pop(number, None)
+        if pending is not None:
+            self._scheduler.call_soon(pending.done, KafkaError(ErrorCode.not_leader_or_follower, reason))
 
     # Prepare.
 
@@ -385,18 +392,15 @@ class Participant:
             self._deferred_periods += 1
             if not (self._preparing or self._has_voted) or self._deferred_periods >= MAX_DEFERRED_PERIODS:
                 self._write_outcomes()
-        for pending in list(self._joins.values()):
-            if pending.is_overdue:
+        for number, pending in list(self._joins.items()):
+            pending.periods += 1
+            if pending.periods * RETRY_MS > JOIN_TIMEOUT_MS:
+                self._cancel_join(number, "the transaction's coordinator does not answer")
+            elif pending.periods > 1:
                 self._send(pending.request)
-            pending.is_overdue = True
         for inquiry in list(self._inquiries.values()):
             if inquiry.is_overdue:
                 self._ask(inquiry)
             inquiry.is_overdue = True
         if self._joins or self._inquiries or self._resolves:
             self._arm_retry()
-
-
-def _interrupted() -> KafkaError:
-    message = "the leader or the transaction changed while the write waited for its coordinator"
-    return KafkaError(ErrorCode.not_leader_or_follower, message)

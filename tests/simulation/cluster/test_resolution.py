@@ -10,7 +10,7 @@ from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.cluster.test_failover import Scene
 from tests.support.peer_messages import carried, peer_message
 from txn.messages import Committed, Join, Joined, Prepare, Resolve, Resolved, Vote
-from txn.participant.participant import ORPHAN_CHECK_MS
+from txn.participant.participant import JOIN_TIMEOUT_MS, ORPHAN_CHECK_MS
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -144,6 +144,18 @@ def test_commit_waives_the_ranges_of_a_deleted_topic(coordinator_fails):
         scene.reboot(scene.coordinator)
     assert scene.commit() is ErrorCode.none
     cluster.run_until(lambda: not headers(cluster))
+
+
+def test_write_gets_a_retriable_error_when_its_join_is_not_answered():
+    scene = Scene(2)
+    cluster, producer = scene.cluster, scene.producer
+    lose(cluster, Join)
+    client = cluster.client(scene.leader)
+    version, fields = producer.to_write(scene.place, [b"v"], 0)
+    number = client.send(ApiKey.PRODUCE, version, **fields)
+    cluster.advance(JOIN_TIMEOUT_MS + 200)
+    (result,) = client.answers[number].responses[0].partition_responses
+    assert result.error_code is ErrorCode.not_leader_or_follower
 
 
 def test_transaction_sends_messages_only_between_its_coordinator_and_its_participants():
