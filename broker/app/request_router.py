@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from typing_extensions import Buffer
@@ -280,7 +281,7 @@ class RequestRouter:
     def _describe_configs(self, node: Any, call: Call, request: Any) -> None:
         """Only this node knows its configuration file, so it answers any request that asks for its own settings."""
         own = BROKER_RESOURCE, str(self.config.node_id)
-        if all((one.resource_type, one.resource_name) != own for one in request.resources):
+        if own not in map(attrgetter("resource_type", "resource_name"), request.resources):
             self._at_the_leader(HANDLERS[ApiKey.DESCRIBE_CONFIGS])(node, call, request)
         else:
             describe_configs.handle(self, call, request)

@@ -325,6 +325,7 @@ class ReplicaLoader:
             is_new=is_new,
             may_campaign=hosted.may_campaign(self._node_id),
         )
+        joined.raft.announces_commits = not hosted.record.holds_shards
         self._events.on_open(group)
         self._child_bootstrap.check_soon()
         if is_new and hosted.record.replicas[0] == self._node_id:

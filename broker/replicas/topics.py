@@ -75,6 +75,7 @@ class RangeTopics:
 
     def __init__(self, config: BrokerConfig, replica_of: Callable[[int], RangeReplica | None]) -> None:
         self.config = config
+        self._default_rules = Rules.of({}, config)
         self.on_dropped: Callable[[Partition], None] = lambda _: None
         """Called when a partition's topic is deleted."""
         self.on_changed: Callable[[int], None] = lambda _: None
@@ -156,7 +157,11 @@ class RangeTopics:
             )
         topic = self._records.get(record.topic)
         config = dict(topic["config"]) if topic is not None and topic["id"] == record.topic_id else {}
-        return Rules.of(config, self.config).log_config(self.config)
+        return self._rules(config).log_config(self.config)
+
+    def _rules(self, config: dict[str, str]) -> Rules:
+        """Most topics have no settings, and one commit may create hundreds of them."""
+        return Rules.of(config, self.config) if config else self._default_rules
 
     def knows_all(self, store: MetaStore) -> bool:
         """Return whether this object already reflects all topics and ranges in `store`."""
@@ -225,10 +230,10 @@ class RangeTopics:
         config = dict(record["config"])
         if topic is None:
             topic_id = UUID(bytes=record["id"])
-            topic = ReplicatedTopic(name, topic_id, config, Rules.of(config, self.config), [], [])
+            topic = ReplicatedTopic(name, topic_id, config, self._rules(config), [], [])
             self._by_name[name] = self._by_id[topic_id] = topic
         elif config != topic.config:
-            topic.config, topic.rules = config, Rules.of(config, self.config)
+            topic.config, topic.rules = config, self._rules(config)
             self._put_in_force(topic)
         self._by_range_count[topic.range_count].discard(name)
         topic.groups = [(group, last) for _, last, group in groups]
@@ -343,6 +348,7 @@ class RangeTopics:
     def reconfigure(self, config: BrokerConfig) -> None:
         """Apply changed broker defaults to all topics."""
         self.config = config
+        self._default_rules = Rules.of({}, config)
         for topic in self._by_name.values():
-            topic.rules = Rules.of(topic.config, config)
+            topic.rules = self._rules(topic.config)
             self._put_in_force(topic)

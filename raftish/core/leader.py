@@ -366,7 +366,7 @@ class Leadership:
             if prev_term is not None:
                 self._send_append(node, progress, self._flush_index, prev_term, (), NO_ROUND)
         commit = min(progress.match, raft.commit)
-        if commit > progress.sent_commit:
+        if commit > progress.sent_commit and raft.announces_commits:
             # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
             progress.sent_commit = commit
             raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))

@@ -121,6 +121,8 @@ class Raft:
         self.memberships = Memberships(known_members)
         self.may_campaign = may_campaign
         """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
+        self.announces_commits = True
+        """The driver clears it if nothing waits at the followers. They then learn of commits with the next message."""
         self.now_ms = now_ms
         self.role = Role.FOLLOWER
         self.leader: int | None = None

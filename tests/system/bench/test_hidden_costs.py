@@ -5,17 +5,18 @@ from __future__ import annotations
 import gc
 
 import pytest
-from txn.coordinator.resolution import PASS_DELAY_MS, PASS_TRANSACTIONS
 
+from tests.support.sim.node import SimNode
 from tests.system.bench.counts import OPERATIONS, Client, count
 from txn import keys
+from txn.core.resolution import CARRIED_RECORDS
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_finished_transactions_behind_an_open_one_cause_no_work(nodes: int) -> None:
     client = Client(1, nodes)
     world = client.world
-    store = world.node.store if nodes == 1 else world.controller().node.controller.store
+    store = world.shard_of("x").store
     commit = client.leave_open()
 
     def cost_of_waiting() -> int:
@@ -26,29 +27,32 @@ def test_finished_transactions_behind_an_open_one_cause_no_work(nodes: int) -> N
     with_one = cost_of_waiting()
     for _ in range(1_000):
         client.transact()
-    world.scheduler.advance(2 * PASS_DELAY_MS)
-    assert store.count(keys.TXNS) == 1_002
+    world.scheduler.advance(1_000)
+    assert store.count(keys.TXNS) == 1
     assert cost_of_waiting() < 1.3 * with_one
     commit()
-    world.scheduler.advance(4 * PASS_DELAY_MS)
+    world.scheduler.advance(1_000)
     assert store.count(keys.TXNS) == store.count(keys.PENDING_OFFSETS) == 0
 
 
-def test_resolution_passes_stay_short_under_load() -> None:
+def test_few_transactions_await_resolution_under_load() -> None:
     client = Client(4)
+    store = client.world.shard_of("x").store
     for _ in range(300):
         client.transact()
-        assert client.world.node.store.count(keys.TXNS) < 2 * PASS_TRANSACTIONS
+        assert store.count(keys.TXNS) < 3 * CARRIED_RECORDS
 
 
-def test_consecutive_commits_cause_no_extra_metadata_flush() -> None:
+def test_consecutive_commits_cause_no_extra_flush_of_the_shard() -> None:
     client = Client(1)
-    store = client.world.node.store
-    before = store.stats().flushes
+    world = client.world
+    assert isinstance(world, SimNode)
+    store = world.store_of("x")
+    world.disk.flushes.clear()
     for _ in range(100):
         client.transact()
         client.world.scheduler.advance(30)
-    assert store.stats().flushes - before == 100
+    assert sum(n for path, n in world.disk.flushes.items() if path.startswith(world.coordinator_log)) == 100
     client.world.scheduler.advance(1_000)
     assert store.durable_lsn == store.lsn
 

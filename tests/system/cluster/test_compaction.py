@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+from pathlib import Path
 
 import msgpack
 import pytest
@@ -13,6 +14,7 @@ from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.cli.main import main
+from broker.config.topic_names import SHARDS_TOPIC
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, decode_header_block, segment_name
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_retention import WAIT_LIMIT_S, wait_until
@@ -145,7 +147,14 @@ def are_well(brokers, folder):
         checked = CliRunner().invoke(main, ["check", root])
         assert checked.exit_code == 0, checked.output
         assert "ok" in checked.output
-        for one in (folder / str(node) / "ranges").iterdir():
+        shards = CliRunner().invoke(main, ["dump", f"{root}/{SHARDS_TOPIC}", "--json", "--records"])
+        assert shards.exit_code == 0, shards.output[-2000:]
+        of_shards = {
+            Path(item["path"]).parent
+            for item in map(json.loads, shards.output.splitlines())
+            if "path" in item
+        }
+        for one in set((folder / str(node) / "ranges").iterdir()) - of_shards:
             dumped = CliRunner().invoke(main, ["dump", str(one), "--json"])
             assert dumped.exit_code == 0, dumped.output[-2000:]
             kinds = {json.loads(line)["kind"] for line in dumped.output.splitlines()}

@@ -7,6 +7,7 @@ from click.testing import CliRunner
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.cli.main import main
+from broker.config.topic_names import SHARDS_TOPIC
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.adapter_java import Java
 from tests.system.cluster.admin.test_members import come_in
@@ -19,6 +20,15 @@ from tests.system.crash.isolated import isolated
 def is_fully_replicated(brokers):
     found = status(brokers, 0)
     return found is not None and all(len(one.replicas) == 3 and not one.out_of_sync for one in found.ranges)
+
+
+def coordinators(brokers):
+    found = status(brokers, 0)
+    return (
+        {one.leader for one in found.ranges if one.name.startswith(SHARDS_TOPIC)}
+        if found is not None
+        else None
+    )
 
 
 def grow(folder):
@@ -51,6 +61,7 @@ def grow(folder):
         altered = CliRunner().invoke(main, command)
         assert altered.exit_code == 0, altered.output
         until(lambda: is_fully_replicated(brokers), "the topic does not get three replicas")
+        until(lambda: coordinators(brokers) == {0, 1, 2}, "some node does not coordinate")
         commit_more()
         for load in loads:
             load.stopping = True

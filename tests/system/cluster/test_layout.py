@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient
 from broker.cli.main import main
 from tests.system.cluster.admin.test_membership_changes import is_created
 from tests.system.cluster.admin.test_operating import status, until
-from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers
+from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers, is_of_a_topic
 from tests.system.cluster.test_replication import WAIT_LIMIT_S, read_by_kafka_python, write
 from tests.system.cluster.test_split_merge import ROUNDS, Plain, asked
 from tests.system.crash.isolated import isolated
@@ -27,7 +27,7 @@ from wire.errors import ErrorCode, KafkaError
 def nodes_of(brokers):
     """Return the nodes that hold the topic's ranges, or None while replicas are moving."""
     seen = status(brokers, 0)
-    ranges = [one for one in seen.ranges if one.name != "metadata"] if seen is not None else []
+    ranges = [one for one in seen.ranges if is_of_a_topic(one)] if seen is not None else []
     if any(one.learners for one in ranges):
         return None
     return [tuple(sorted(one.replicas)) for one in ranges]

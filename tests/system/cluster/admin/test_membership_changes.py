@@ -9,7 +9,7 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_operating import address, command, status, until
-from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.brokers import Brokers, is_of_a_topic
 from tests.system.cluster.test_replication import PARTITIONS, WAIT_LIMIT_S, read_by_kafka_python
 from tests.system.crash.clients import RDKAFKA
 from tests.system.crash.isolated import isolated
@@ -54,9 +54,9 @@ class Load(threading.Thread):
 
 
 def held(brokers, asked, node):
-    """Count the ranges on a node, excluding metadata. Returns None while replicas are moving."""
+    """Count the topics' ranges on a node. Returns None while replicas are moving."""
     seen = status(brokers, asked)
-    ranges = [one for one in seen.ranges if one.name != "metadata"] if seen is not None else []
+    ranges = [one for one in seen.ranges if is_of_a_topic(one)] if seen is not None else []
     if not ranges or any(one.learners or len(one.replicas) != 3 for one in ranges):
         return None
     return sum(node in one.replicas for one in ranges)

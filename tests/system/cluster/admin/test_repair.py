@@ -30,7 +30,7 @@ def damage_restore_and_wipe_a_node(folder):
         assert brokers.terminate(victim) == 0
         data, backup = folder / str(victim), folder / "backup"
         shutil.copytree(data, backup)
-        path = brokers.range_files(victim)[0]
+        path = next(path for path in brokers.range_files(victim) if b"xxxx" in path.read_bytes())
         with path.open("r+b") as file:
             file.seek(file.read().index(b"xxxx"))
             file.write(b"y")

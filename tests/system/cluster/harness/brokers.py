@@ -14,12 +14,20 @@ from pathlib import Path
 from typing import Self
 
 from broker.cli.client import ClusterClient
+from broker.config.topic_names import SHARDS_TOPIC
+from broker.metadata.cluster_view import METADATA
 from tests.support.broker_process import CHECKOUT, answers_api_versions, free_port
+from wire.admin.cluster import Range
 from wire.errors import KafkaError
 
 TIMEOUT_S = 60.0
 STABLE_LEADERS = "election_timeout_ms = 3000\n"
 """A setting for tests that expect no election. With the default, a stall of one second can cause one."""
+
+
+def is_of_a_topic(status: Range) -> bool:
+    """Whether a Raft group in the cluster's status is neither the metadata group nor a range of coordinator shards."""
+    return status.name.partition(" ")[0] not in (METADATA, SHARDS_TOPIC)
 
 
 class Brokers:
