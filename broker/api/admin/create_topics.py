@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from broker.api.admin import assignments
 from broker.api.admin.configs.describe_configs import topic_entries
@@ -15,6 +15,9 @@ from broker.net.pacing import CREATE_TOPIC_COST_US
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreateTopicsCreatableTopic, CreateTopicsRequest
+
+TOPICS_PER_COMMIT: Final = 100
+"""Every node applies the records of one metadata commit in one event-loop iteration."""
 
 
 @stepwise
@@ -35,7 +38,7 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
         )
         arrived()
 
-    for name, wanted in {topic.name: topic for topic in request.topics}.items():
+    for number, (name, wanted) in enumerate({topic.name: topic for topic in request.topics}.items(), 1):
         yield 20 + 5 * len(wanted.configs)
         try:
             if times[name] > 1:
@@ -59,6 +62,8 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
         waiting += 1
         node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
         yield CREATE_TOPIC_COST_US + 10 * max(partitions, 0)
+        if number % TOPICS_PER_COMMIT == 0:
+            yield lambda resume: node.store.when_durable(node.store.lsn, lambda _: resume())
     arrived()
 
 

@@ -289,9 +289,7 @@ def test_a_large_request_is_forwarded_without_stalling() -> None:
     brokers = shared(3)
     node = next(node for node in brokers.world.members if node != brokers.world.controller().node_id)
     probe = Probe(brokers, brokers.world.client(node))
-    probe.run(
-        frame(ApiKey.DESCRIBE_CONFIGS, 4, resources=[{"resource_type": 2, "resource_name": TOPIC}] * 20_000)
-    )
+    probe.run(frame(ApiKey.DELETE_TOPICS, 5, topic_names=["absent"] * 20_000, timeout=30_000))
     assert probe.largest_iteration <= MAX_CALLS
 
 
