@@ -22,7 +22,9 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     }
     of_store = {name: value for name, value in knobs.items() if name in {one.name for one in fields(Options)}}
     left = set(knobs) - set(of_logs) - set(of_store)
-    assert not left, f"unused knobs: {left}"
+    if left:
+        # Not an AssertionError, which would count as the detection of a planted fault.
+        raise TypeError(f"unknown knobs: {left}")
     log_config, options = Rules.log_config, cluster_node.Options
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
     cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]

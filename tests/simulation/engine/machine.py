@@ -170,7 +170,12 @@ class Machine:
             fatal=lambda error: process.call_soon(self._gave_up, error),
             host=self.name,
         )
-        self.member.when_serving(self._ready)
+        self.member.when_serving(self._recovered)
+
+    def _recovered(self) -> None:
+        if any(shard.coordinator.open_transactions() for shard in self.member.shards):
+            self.count("transactions that continued after a restart")
+        self._ready()
 
     def _ready(self) -> None:
         self.node = self.member.node

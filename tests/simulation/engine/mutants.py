@@ -38,22 +38,25 @@ def _acknowledge_before_flush() -> list[Change]:
 
 def _commit_without_votes() -> list[Change]:
     """A commit waits for the coordinator's flush but not for the votes of the ranges (violates T2)."""
-    ask = fault_point("votes.ask").function
+    from txn.core.votes import Votes
+
+    ask = Votes._ask
 
     def hasty(self: Any, ballot: Any, joined: Any) -> None:
         ask(self, ballot, joined)
         self._complete(ballot, joined.id)
 
-    return [(*fault_point("votes.ask"), hasty)]
+    return [(Votes, "_ask", hasty)]
 
 
 def _recovery_without_votes() -> list[Change]:
     """A new coordinator commits a PREPARING transaction without sending Prepare again (violates T3)."""
+    from txn.core.commit_protocol import CommitProtocol
 
     def hasty(self: Any, transaction: Any, done: Any, *, refused_ops: Any) -> None:
         self._decide(transaction, done, refused_ops, None, None)
 
-    return [(*fault_point("commit.recover"), hasty)]
+    return [(CommitProtocol, "recover", hasty)]
 
 
 def _reboot_unnoticed() -> list[Change]:

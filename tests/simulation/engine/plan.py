@@ -162,7 +162,7 @@ def draw_knobs(rng: random.Random) -> dict[str, Any]:
         "max_index_entries": rng.choice((20, 1_000_000)),
         "footer_step_bytes": rng.choice((128, 1 << 20)),
         "skip_scan_bytes": rng.choice((512, 8 << 20)),
-        "allocate_bytes": rng.choice((4_096, 65_536)),
+        "snapshot_step_bytes": rng.choice((4_096, 65_536)),
         "snapshot_step_records": rng.choice((3, 100)),
     }
 

@@ -62,8 +62,8 @@ class View:
     def replicas(self, partition):
         return self.followers
 
-    def coordinator(self, kind, key):
-        return NO_NODE if key == "nowhere" else 2 + kind
+    def coordinator(self, key):
+        return NO_NODE if key == "nowhere" else 2
 
     def replication_factor(self, wanted):
         if wanted > 3:
@@ -163,8 +163,9 @@ def test_describe_cluster_lists_controller_and_brokers(world, client):
     assert [(int(one.broker_id), one.host, one.rack) for one in answer.brokers][1] == (2, "two", "b")
 
 
-@pytest.mark.parametrize(("kind", "node"), [(0, (2, "two", 9002)), (1, (3, "three", 9003))])
-def test_find_coordinator_returns_the_coordinator_node(world, client, kind, node):
+@pytest.mark.parametrize("kind", [0, 1])
+def test_find_coordinator_returns_the_coordinator_node(world, client, kind):
+    node = (2, "two", 9002)
     show(world, View(1))
     answer = client.ask(ApiKey.FIND_COORDINATOR, 4, key_type=kind, coordinator_keys=("k", "nowhere"))
     first, second = answer.coordinators

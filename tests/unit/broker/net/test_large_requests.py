@@ -273,5 +273,9 @@ def test_remaining_batches_are_refused_when_transaction_ends_during_produce() ->
     found = codes(client.answers[number])
     accepted = found.count(ErrorCode.none)
     assert 0 < accepted < PARTITIONS
-    assert set(found[accepted:]) == {ErrorCode.invalid_txn_state}
+    assert set(found[accepted:]) == {ErrorCode.not_leader_or_follower}
+    # The client retries, and that request asks the coordinator.
+    topic_data = [{"name": "t", "partition_data": parts(made)[accepted:]}]
+    again = client.ask(ApiKey.PRODUCE, 9, transactional_id="id", acks=-1, timeout=1000, topic_data=topic_data)
+    assert set(codes(again)) == {ErrorCode.invalid_txn_state}
     assert end_offsets(world) == accepted

@@ -82,15 +82,17 @@ def test_a_transactional_write_is_acknowledged_only_when_it_would_survive_a_cras
     where = places(brokers, "slow")
     leader = 0 if len(where) == 1 else brokers.world.leader("slow", 0)[0]
     slowed = [one for node, one in where.items() if len(where) == 1 or (node == leader) == (slow == "leader")]
-    producer = Producer(brokers.leader("slow"), "p")
-    producer.init()
+    producer = Producer(brokers.coordinator("p"), "p")
+    assert producer.init() is ErrorCode.none
     slow_down_writes(slowed)
+    producer.client = brokers.leader("slow")
     assert producer.send("slow", {0: [VALUE]}) == {0: ErrorCode.none}
     assert any(
         VALUE in disk.content(f"{directory}/{name}")
         for disk, directory in slowed
         for name in disk.list(directory)
     )
+    producer.client = brokers.coordinator("p")
     assert producer.end() is ErrorCode.none
     assert waits(brokers) == []
 

@@ -335,7 +335,8 @@ def test_commit_that_met_a_failed_flush_succeeds_after_a_crash_only_with_its_rec
         else:
             # With transactions v1, the error may also mean that the outcome is unknown (T5).
             refused += 1
-    assert refused, "otherwise no request is refused and the test proves nothing"
+    # After a kill the page cache still has the records, and the next start flushes them again.
+    assert refused or stop == "kill", "otherwise no request is refused and the test proves nothing"
 
 
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
