@@ -42,7 +42,7 @@ def test_a_restart_does_not_read_plain_records(
     if producers:
         assert world.read(0) == [], "the open transactions were found"
     for producer in producers:
-        producer.client = world.client()
+        producer.client = world.coordinator(producer.name)
         assert producer.end(commit=producer.name == "last") is ErrorCode.none
     keys = [key for key, _ in world.read(0)]
     assert keys == [b"filler"] * 100 + ([b"last"] if producers else [])

@@ -112,8 +112,11 @@ class World(Deployment):
     def leader(self, partition: int = 0, name: str = "t") -> SimClient:
         return self.client(self.leaders(name)[partition])
 
+    def coordinator(self, transactional_id: str) -> SimClient:
+        return self.client(self.cluster.coordinator_of(transactional_id).node_id if self.is_cluster else 0)
+
     def transaction(self, transactional_id: str = "tx") -> Producer:
-        producer = Producer(self.client(), transactional_id, timeout_ms=600_000)
+        producer = Producer(self.coordinator(transactional_id), transactional_id, timeout_ms=600_000)
         assert producer.init() is ErrorCode.none
         return producer
 

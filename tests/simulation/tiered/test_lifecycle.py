@@ -31,7 +31,9 @@ def test_an_outage_delays_uploads_and_loses_nothing(world: TieredWorld) -> None:
     world.assert_consumers_read()
     world.bucket.heal()
     world.offload()
-    assert world.problems() == set()
+    world.until(
+        lambda: not world.problems(), max_ms=2_000
+    )  # The purge of deleted topics backs off separately.
     world.assert_consumers_read()
 
 

@@ -69,7 +69,7 @@ class TieredWorld(World):
         return known[-count:]
 
     def end(self, producer: Producer, records: list[Written], *, commit: bool) -> None:
-        producer.client = self.client()
+        producer.client = self.coordinator(producer.name)
         assert producer.end(commit) is ErrorCode.none
         for record in records:
             record.is_aborted = not commit

@@ -407,7 +407,7 @@ def test_deleting_the_topic_cancels_the_merge():
     answers = ask(cluster, 0, 5)
     cluster.run_until(lambda: any(record.target for record in records(cluster).values()))
     controller = cluster.controller().node.controller
-    controller.topics.delete(controller.topics.get("t"), (), lambda error: None)
+    controller.topics.delete(controller.topics.get("t"), lambda error: None)
     cluster.run_until(lambda: answers)
     assert answers[0].code is ErrorCode.unknown_topic_or_partition
     cluster.run_until(lambda: on_record(cluster) is None)

@@ -265,7 +265,7 @@ def test_seal_fails_when_the_topic_is_deleted_meanwhile():
         controller = cluster.controller().node.controller
         topic = controller.topics.get("t")
         controller.layouts.seal(topic, 0, answers.append)
-        controller.topics.delete(topic, (), lambda error: None)
+        controller.topics.delete(topic, lambda error: None)
         cluster.run_until(lambda: answers)
     assert answers[0].code is ErrorCode.unknown_topic_or_partition
 

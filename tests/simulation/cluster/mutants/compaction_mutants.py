@@ -141,15 +141,15 @@ def snapshot_keeps_old_ancestors() -> Iterator[None]:
 
 WITHIN = 60
 PLANTED = [
-    Planted(compacts_open_transactions, 15),
+    Planted(compacts_open_transactions, 20),
     Planted(serves_compacted_segments_to_raft, 0, slow=True),
     Planted(deletes_before_publishing, 0),
-    Planted(renumbers_offsets, 0),
+    Planted(renumbers_offsets, 2),
     Planted(keeps_aborted_values, 1),
     Planted(publishes_only_the_last_file, 0),
     Planted(snapshot_omits_compacted_names, 0, slow=True),
 ]
-PLANTED_BESIDE_RESHAPES = [Planted(keeps_replaced_segments_at_startup, 4)]
+PLANTED_BESIDE_RESHAPES = [Planted(keeps_replaced_segments_at_startup, 7)]
 """Detected in runs with splits and merges. The remaining faults have dedicated tests."""
 
 
