@@ -26,6 +26,61 @@ def commit(scene):
     scene.producer.committed.append(scene.wrote)
 
 
+def test_commit_is_answered_only_when_its_record_is_committed():
+    def scenario():
+        scene = Scene(2)
+        cluster, producer = scene.cluster, scene.producer
+        scene.write()
+        cluster.advance(500)
+        scene.stall_coordinator_flushes()
+        identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
+        answer = producer.ask(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
+        (producer.unknown if answer is None else producer.committed).append(scene.wrote)
+        scene.reboot(*cluster.names)
+        check([producer], all_seen(cluster))
+
+    scenario()
+    with (
+        txn_mutants.answers_before_the_record_is_durable(),
+        pytest.raises(AssertionError, match="committed records are missing"),
+    ):
+        scenario()
+
+
+def test_open_transaction_holds_back_the_last_stable_offset():
+    def scenario():
+        scene = Scene(2)
+        scene.write([scene.place])
+        scene.cluster.advance(200)
+        found = scene.cluster.fetch(scene.leader, "t", scene.place, 0, committed=True)
+        return found.high_watermark - found.last_stable_offset
+
+    assert scenario() == 1
+    with txn_mutants.shows_open_transactions():
+        assert scenario() == 0
+
+
+def test_abort_outlives_its_record_and_the_segment_of_its_outcomes_entry():
+    def scenario():
+        scene = Scene(2)
+        cluster = scene.cluster
+        scene.write([scene.place])
+        list(scene.producer.end(False))
+        scene.producer.aborted.append(scene.wrote)
+        assert cluster.members[scene.leader].topics.replica_of(scene.group).roll()
+        cluster.run_until(lambda: not headers(cluster))
+        cluster.advance(500)
+        scene.reboot(*cluster.names)
+        check([scene.producer], all_seen(cluster))
+
+    scenario()
+    with (
+        txn_mutants.forgets_aborted_ranges_at_startup(),
+        pytest.raises(AssertionError, match="aborted records are visible"),
+    ):
+        scenario()
+
+
 def test_record_is_kept_until_every_participant_has_committed_the_outcome():
     def scenario():
         scene = Scene(2)

@@ -532,7 +532,6 @@ def live_through_faults(
     under_way = take_turns(rng, transactors, transactions)
     faults_go_on = False
     cluster.heal()
-    # An open transaction keeps a retired range alive, so `end_beside` would wait for its timeout.
     for steps in under_way.values():
         for _ in steps:
             pass

@@ -275,13 +275,11 @@ def _apply_without_retry(store, scheduler, ops, applied, failed, lazily=False):
 
 MUTANTS = {
     accepts_writes_after_end_txn: (0, 60),
-    answers_before_the_record_is_durable: (0, 60),
-    shows_open_transactions: (0, 60),
-    forgets_aborted_ranges_at_startup: (0, 60),
     resolves_without_the_aborted_ranges: (0, 60),
     collects_headers_at_once: (0, 60),
 }
-"""For each fault: the first seed to try, and the number of seeds within which it must be detected."""
+"""For each fault: the first seed to try, and the number of seeds within which it must be detected. The others have
+directed tests."""
 
 FAILOVER_MUTANTS = {
     failover_aborts_open_transactions: (0, 80),
