@@ -27,7 +27,7 @@ from broker.app.security import NodeSecurity
 from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
 from broker.http.listener import bind
 from broker.metadata.data_directory import claim
-from broker.net.server import Server, raise_open_file_limit
+from broker.net.server import Server, descriptors_for_broker, raise_open_file_limit
 from raftish.core.config import Config
 from storage.io.clock import Periodic
 from storage.io.real_disk import RealDisk, boot_id
@@ -64,6 +64,7 @@ async def _serve(config: BrokerConfig, admin_socket: socket.socket | None) -> No
     )
     lock = disk.lock("lock")
     try:
+        disk.reserve_descriptor()
         for number in (signal.SIGTERM, signal.SIGINT):
             loop.add_signal_handler(number, process.stop.set)
         await process.run(disk, data, admin_socket)
@@ -101,6 +102,9 @@ class _Process:
             )
         remote_workers = RemoteWorkers(config, disk) if has_store else None
         node = self._load(disk, compaction, remote_workers)
+        cache = node.replica_manager.cache
+        # Sealed segments must not take the descriptors that new files and imports need.
+        cache.max_files = min(cache.max_files, descriptors_for_broker() // 8)
         server = Server(node.node)
         security = NodeSecurity(config, node.access, self._scheduler)
         listening = await self._start(node, server, security)

@@ -61,10 +61,16 @@ def raise_open_file_limit() -> int:
     return soft
 
 
-def descriptors_for_clients() -> int:
-    """Return how many connections the open-file limit allows. A quarter of it is reserved for the broker itself."""
+def descriptors_for_broker() -> int:
+    """Return how many file descriptors are reserved for the broker itself: a quarter of the open-file limit."""
     soft = raise_open_file_limit()
-    return 1 << 30 if soft == resource.RLIM_INFINITY else max(1, soft - max(KEPT_DESCRIPTORS, soft // 4))
+    return 1 << 30 if soft == resource.RLIM_INFINITY else max(KEPT_DESCRIPTORS, soft // 4)
+
+
+def descriptors_for_clients() -> int:
+    """Return how many connections the open-file limit allows."""
+    soft = raise_open_file_limit()
+    return 1 << 30 if soft == resource.RLIM_INFINITY else max(1, soft - descriptors_for_broker())
 
 
 def discard(descriptor: int, size: int) -> int:

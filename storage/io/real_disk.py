@@ -84,6 +84,7 @@ class RealDisk:
         self.flush_latency = Histogram()
         """From `start_flush` until its callback."""
         self._closed = False
+        self._spare: int | None = None
         self._readers = readers
         self._kernel = self._kernel_flush(readers) if readers is not None else None
         if make:
@@ -149,7 +150,24 @@ class RealDisk:
     def link(self, existing: str, new: str) -> None:
         os.link(self._path(existing), self._path(new))
 
+    def reserve_descriptor(self) -> None:
+        """Keep a file descriptor for flushing directories when none is left. A failed flush would stop a log."""
+        self._spare = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+
     def flush_dir(self, path: str) -> None:
+        try:
+            self._sync_dir(path)
+        except OSError as error:
+            if error.errno != errno.EMFILE or self._spare is None:
+                raise
+            os.close(self._spare)
+            self._spare = None
+            try:
+                self._sync_dir(path)
+            finally:
+                self.reserve_descriptor()
+
+    def _sync_dir(self, path: str) -> None:
         fd = os.open(self._path(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
             os.fsync(fd)
@@ -213,7 +231,17 @@ class RealDisk:
                 raise
 
     def start_flush_dir(self, path: str, done: FlushDone) -> None:
-        self._threads.submit(lambda: self.flush_dir(path), done)
+        def flushed(error: OSError | None) -> None:
+            if error is not None and error.errno == errno.EMFILE:
+                # On the event loop, so that no new connection can take the spare descriptor.
+                try:
+                    self.flush_dir(path)
+                    error = None
+                except OSError as failure:
+                    error = failure
+            done(error)
+
+        self._threads.submit(partial(self._sync_dir, path), flushed)
 
     def start_remove(self, path: str, done: FlushDone) -> None:
         self._threads.submit(partial(os.unlink, self._path(path)), done)
@@ -250,6 +278,9 @@ class RealDisk:
                 self._call_soon_threadsafe(self._tell, ends)
         for threads in (self._writes, self._threads, self._reads):
             threads.close()
+        if self._spare is not None:
+            os.close(self._spare)
+            self._spare = None
 
 
 def boot_id() -> str:

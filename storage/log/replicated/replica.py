@@ -413,7 +413,8 @@ class RangeReplica(ChainWriter):
     def roll(self, *, retires: bool = False) -> bool:
         """Append a roll entry, which starts a new segment at the same index on all replicas.
 
-        Returns False if the log takes no appends, Raft refuses the entry, or the disk has no space for the segment.
+        Returns False if the log takes no appends, Raft refuses the entry, or there is no space or file descriptor for
+        the segment.
         """
         parent = self._active
         self._write_queue()
@@ -434,7 +435,7 @@ class RangeReplica(ChainWriter):
         try:
             child = self._make_child(roll, self._written_index + 1, self.term)
         except OSError as error:
-            if error.errno not in NO_SPACE:
+            if error.errno not in NO_SPACE and error.errno != errno.EMFILE:
                 raise
             self._roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
         else:

@@ -23,6 +23,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from broker.cli.client import LayoutClient
+from broker.config.topic_names import SHARDS_TOPIC
 from tests.support import shim
 from tests.support.broker_process import BrokerProcess
 from tests.support.campaigns import campaign_size
@@ -179,11 +180,12 @@ def test_a_failed_metadata_flush_stops_the_broker(faulty: tuple[BrokerProcess, s
     assert broker.process.wait(30) == 1
     assert "the metadata log has failed" in broker.log_tail()
     faults.clear()
+    broker.end()
     broker.start()
     writing.check()
 
 
-def test_a_failed_metadata_flush_stops_transactions_and_is_logged(
+def test_a_failed_flush_of_the_coordinator_log_stops_transactions_and_is_logged(
     faulty: tuple[BrokerProcess, shim.Faults],
 ) -> None:
     broker, faults = faulty
@@ -191,11 +193,23 @@ def test_a_failed_metadata_flush_stops_transactions_and_is_logged(
         raw.create_topic("t")
         producer = RawTransactions(raw, "tx")
         assert producer.produce("t", [b"lost?"], version=12).error_code is OK
-        faults.set(("flush", 5, 1, "/metadata/"))
-        assert producer.end(commit=True).error_code is ErrorCode.coordinator_not_available
-        faults.clear()
-        assert producer.end(commit=True).error_code is not OK
-        assert "the metadata store has failed" in broker.log_tail()
+        (coordinator_log,) = broker.range_directories(SHARDS_TOPIC)
+        faults.set(("flush", 5, 1, f"{coordinator_log}/"))
+        # The record may be on disk, so there is no answer that is known to be true.
+        with pytest.raises(ConnectionClosed):
+            producer.end(commit=True)
+    faults.clear()
+    with serving(broker.address) as raw:
+        retried = raw.call(
+            "end_txn",
+            5,
+            transactional_id="tx",
+            producer_id=producer.pid,
+            producer_epoch=producer.epoch,
+            committed=True,
+        )
+        assert retried.error_code is ErrorCode.not_coordinator
+        assert f"{coordinator_log.name} failed" in broker.log_tail()
     broker.sigkill()
     broker.start()
     with serving(broker.address) as raw:
