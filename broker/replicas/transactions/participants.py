@@ -135,12 +135,14 @@ class RangeParticipants:
             self.get(group)
 
     def settle_all(self) -> list[Inquiry]:
-        """Ask about every unresolved transaction of the ranges that have a participant. See `Participant.settle`."""
-        return [
-            participant.settle(unresolved, lambda: None)
-            for group, participant in list(self._by_group.items())
-            if (unresolved := list(self._logs[group].transactions.unresolved()))
-        ]
+        """Ask about every unresolved transaction of the ranges that this node leads. See `Participant.settle`."""
+        inquiries = []
+        for group in list(self._topics.ranges):
+            replica = self._topics.replica_of(group)
+            unresolved = list(replica.transactions.unresolved()) if replica is not None else []
+            if unresolved and (participant := self.get(group)) is not None:
+                inquiries.append(participant.settle(unresolved, lambda: None))
+        return inquiries
 
     def close(self) -> None:
         for participant in self._by_group.values():

@@ -173,7 +173,7 @@ class Machine:
         self.member.when_serving(self._recovered)
 
     def _recovered(self) -> None:
-        if any(shard.coordinator.open_transactions() for shard in self.member.shards):
+        if any(shard.coordinator.open.count for shard in self.member.shards):
             self.count("transactions that continued after a restart")
         self._ready()
 

@@ -101,18 +101,19 @@ def _lost_wake() -> list[Change]:
 
 
 def _wrong_index() -> list[Change]:
-    """The offset of a new index entry is one too high."""
-    from storage.segment.index import OffsetIndex
+    """The offset of a topic's new index entry is one too high."""
+    from storage.log.replicated.replica import RangeReplica
 
-    add = OffsetIndex.add
+    write_out = RangeReplica._write_out
 
-    def wrong(self: Any, base_offset: int, *others: Any) -> bool:
-        began = add(self, base_offset, *others)
-        if began and len(self.bases) > 3:
-            self.bases[-1] = base_offset + 1
-        return began
+    def wrong(self: Any) -> None:
+        before = {index: len(index.bases) for index in self.active.indexes.values()}
+        write_out(self)
+        for index, count in before.items():
+            if not self.config.is_internal and len(index.bases) > max(count, 3):
+                index.bases[-1] += 1
 
-    return [(OffsetIndex, "add", wrong)]
+    return [(RangeReplica, "_write_out", wrong)]
 
 
 def _no_epoch_check() -> list[Change]:
@@ -221,7 +222,8 @@ def _partitions_shown_one_by_one() -> list[Change]:
     from storage.log.transactions import RangeTransactions
 
     def only_the_first(self: Any, key: Any) -> list[int]:
-        return [one for one in list(self.partitions_of(key))[:1] if self._partitions[one].closed(key)]
+        written = list(self._unresolved[key].writes) if key in self else []
+        return [one for one in written[:1] if self._partitions[one].closed(key)]
 
     return [(RangeTransactions, "show_committed", only_the_first)]
 
