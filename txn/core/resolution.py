@@ -63,12 +63,15 @@ class Resolution:
         self._routes = routes
         self._shard = shard
         self.outcomes: dict[keys.TxnKey, bool] = {}
-        """Whether it committed, for each transaction with a final outcome that a participant may still lack."""
+        """Whether it committed, for each transaction that has a final outcome and still has a record.
+
+        A participant whose Join was lost may ask about one that all recorded participants have resolved.
+        """
         self._unrecorded: deque[Transaction] = deque()
         self._recorded: deque[tuple[int, list[Transaction]]] = deque()
         """COMMITTED records that the store has yet to commit, with the lsn of their batch."""
         self._resolving: dict[keys.TxnKey, _Resolving] = {}
-        self._deletions: list[Op] = []
+        self._deletions: list[keys.TxnKey] = []
         self._has_committed = False
         """Since the last pass."""
         self._deferred_passes = 0
@@ -106,7 +109,10 @@ class Resolution:
     def take_records(self, limit: int = CARRIED_RECORDS) -> tuple[list[Op], list[Transaction]]:
         """Return operations for the caller's next batch, and the transactions to pass to `recorded` afterwards."""
         self._deferred_passes = 0
-        ops = self._deletions[:limit]
+        ops: list[Op] = []
+        for key in self._deletions[:limit]:
+            del self.outcomes[key]
+            ops.append(Delete(keys.txn(key)))
         del self._deletions[:limit]
         transactions = []
         while self._unrecorded and limit > 0:
@@ -169,8 +175,8 @@ class Resolution:
 
     def _finish(self, resolving: _Resolving) -> None:
         key = resolving.transaction.key
-        del self._resolving[key], self.outcomes[key]
-        self._deletions.append(Delete(keys.txn(key)))
+        del self._resolving[key]
+        self._deletions.append(key)
         if resolving.done is not None:
             resolving.done()
 
@@ -200,7 +206,7 @@ class Resolution:
                 resolving = self._resolving[transaction.key] = _Resolving(transaction, None, set())
                 due.append(resolving)
         self._send(due)
-        if (self.outcomes or self._deletions) and self._store.failure is None:
+        if self.outcomes and self._store.failure is None:
             self._arm()
 
     def _write_records(self) -> None:

@@ -252,7 +252,7 @@ MUTANTS: dict[str, Mutant] = {
     "wrong-index": Mutant(5, _wrong_index),
     "no-epoch-check": Mutant(10, _no_epoch_check),
     "init-without-fence": Mutant(5, _init_without_fence),
-    "no-duplicates-known": Mutant(20, _no_duplicates_known),
+    "no-duplicates-known": Mutant(40, _no_duplicates_known),
     "reader-skips-a-parent": Mutant(5, _reader_skips_a_parent),
     "retention-before-log-start": Mutant(5, _retention_before_log_start),
     "compaction-keeps-aborted": Mutant(10, _compaction_keeps_aborted),
