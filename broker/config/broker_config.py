@@ -130,7 +130,10 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     broker_rack: str = ""
     """This node's rack, or empty. Replicas are spread over racks, and consumers can fetch from their own rack."""
     default_replication_factor: Positive = 3
-    """The replication factor of topics that are created without one, capped at the number of nodes."""
+    """The replication factor of topics that are created without one, capped at the number of nodes.
+
+    The coordinator shards have this many replicas too, but at least three.
+    """
     peers: list[str] = msgspec.field(default_factory=list)
     """ID@HOST:PORT of the peer listener of every node, including this one. Empty for a single broker."""
     cluster_secret_file: str = ""

@@ -55,7 +55,9 @@ class ShardRanges:
         now_ms = self._scheduler.now_ms()
         records = [
             RangeRecord(SHARDS_TOPIC, topic_id.bytes, first, last, replicas, now_ms)
-            for first, last, replicas in shards.initial_ranges(count, views(self._registry.all(), ()))
+            for first, last, replicas in shards.initial_ranges(
+                count, views(self._registry.all(), ()), self._topics.config.default_replication_factor
+            )
         ]
         self._store.apply(
             [Put(keys.replicated_range(self._new_group()), one.value(), ABSENT) for one in records]
@@ -74,9 +76,10 @@ class ShardRanges:
             # The absolute value, so that a clock that was wrong when a node joined does not hold splits back.
             and all(abs(self._scheduler.now_ms() - one.since_ms) >= SETTLE_MS for one in up)
         )
+        factor = shards.shard_replicas(members, self._topics.config.default_replication_factor)
         try:
             for group in dict.fromkeys(self._topics.shard_groups):
-                self._adapt(group, shards.shard_replicas(members), len(up) if is_settled else 1)
+                self._adapt(group, factor, len(up) if is_settled else 1)
         except MetaStoreError as error:
             log.info("cannot change the ranges of the coordinator shards now: %s", error)
 

@@ -16,7 +16,7 @@ from broker.metadata.placement import NodeView
 from broker.metadata.placement_cost import racks_of
 from wire.admin.multi_producer import coordinator_key
 
-MAX_REPLICAS: Final = 3
+MIN_REPLICAS: Final = 3
 
 
 def shard_of(key: str, count: int) -> int:
@@ -27,12 +27,18 @@ def shard_of(key: str, count: int) -> int:
     return zlib.crc32(coordinator_key(key).encode("utf-8", "surrogatepass")) % count
 
 
-def shard_replicas(nodes: int) -> int:
-    """Return the replication factor of the shards in a cluster of this many nodes."""
-    return min(MAX_REPLICAS, nodes)
+def shard_replicas(nodes: int, topic_factor: int = MIN_REPLICAS) -> int:
+    """Return the replication factor of the shards in a cluster of this many nodes.
+
+    It follows a higher `default_replication_factor`, or transactions and consumer groups would survive fewer failures
+    than the topics that they use.
+    """
+    return min(max(MIN_REPLICAS, topic_factor), nodes)
 
 
-def initial_ranges(count: int, nodes: Sequence[NodeView]) -> list[tuple[int, int, tuple[int, ...]]]:
+def initial_ranges(
+    count: int, nodes: Sequence[NodeView], topic_factor: int = MIN_REPLICAS
+) -> list[tuple[int, int, tuple[int, ...]]]:
     """Return (first shard, last shard, replicas) of the ranges of a new cluster, with the preferred leader first.
 
     The nodes form a ring in which racks alternate. Each leads one range and follows its predecessors' ranges.
@@ -44,7 +50,7 @@ def initial_ranges(count: int, nodes: Sequence[NodeView]) -> list[tuple[int, int
         order.append((seen[racks[node.id]], node.rack or "", node.id))
         seen[racks[node.id]] += 1
     ring = [node_id for _, _, node_id in sorted(order)] * 2
-    factor = shard_replicas(len(nodes))
+    factor = shard_replicas(len(nodes), topic_factor)
     return [
         (first, last, tuple(ring[index : index + factor]))
         for index, (first, last) in enumerate(split_evenly(0, count, len(nodes)))

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.node_registry import NodeState
 from broker.metadata.records import RangeRecord
 from tests.simulation.cleanup.test_rebuild import (
@@ -65,6 +66,9 @@ def test_a_dead_node_is_replaced_and_the_cluster_then_survives_another_failure()
     assert dead in record(cluster).goal
     cluster.run_until(lambda: dead not in record(cluster).holders and is_settled(cluster))
     cluster.run_until(lambda: metadata_voters(cluster) == set(cluster.names) - {dead})
+    cluster.run_until(
+        lambda: all(dead not in one.holders for one in cluster.controller().topics.ranges.values())
+    )
     assert "holds no replicas any more" in unreachable_message(cluster)
 
     cluster.cut_power(second)
@@ -104,10 +108,12 @@ def test_without_a_spare_node_the_replica_stays_and_the_status_says_why() -> Non
     cluster.run_until(lambda: is_dead(cluster, 2))
     cluster.advance(2_000)
     assert set(record(cluster).goal) == metadata_voters(cluster) == {0, 1, 2}
-    assert "no spare node can take 1 of its replicas" in unreachable_message(cluster)
-    assert administer(cluster, messages.Status()).plan == (
-        "waiting: t 0: its replica on node 2 should go (node 2 is dead), but no other node can take it",
+    assert "no spare node can take 4 of its replicas" in unreachable_message(cluster), (
+        "the topic and the shards"
     )
+    waiting = "its replica on node 2 should go (node 2 is dead), but no other node can take it"
+    plan = administer(cluster, messages.Status()).plan
+    assert [line for line in plan if SHARDS_TOPIC not in line] == [f"waiting: t 0: {waiting}"]
     assert cluster.create_topic("later", 1, 3).error_code is ErrorCode.none
 
     added = administer(cluster, messages.Add(node=3, peer="peer-3:1"))

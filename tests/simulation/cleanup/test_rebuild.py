@@ -197,7 +197,7 @@ def test_two_wiped_nodes_of_three_report_the_loss_and_elect_nobody() -> None:
 
 
 def test_two_wiped_nodes_of_five_are_rebuilt() -> None:
-    cluster, writer = cluster_with_records(nodes=5, factor=5)
+    cluster, writer = cluster_with_records(nodes=5, factor=5, default_replication_factor=5)
     for node in roles(cluster)[:2]:
         cluster.replace_disk(node)
     assert_nothing_is_lost(cluster, writer)

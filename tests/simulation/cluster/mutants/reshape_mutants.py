@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from unittest.mock import PropertyMock, patch
 
 from broker.metadata import succession
@@ -15,9 +16,20 @@ from tests.support.fault_points import fault_point
 from txn import keys
 
 
+@contextmanager
 def parent_accepts_writes_after_its_end():
     """A parent range accepts writes after its final entry (violates S1)."""
-    return patch.object(RangeReplica, "is_retiring", PropertyMock(return_value=False))
+    append = RangeReplica.append
+
+    def mutant(self, *arguments, **more):
+        with patch.object(self, "_retired_at", 0):
+            return append(self, *arguments, **more)
+
+    with (
+        patch.object(RangeReplica, "append", mutant),
+        patch.object(RangeReplica, "is_retiring", PropertyMock(return_value=False)),
+    ):
+        yield
 
 
 def begins_from_parents_that_have_not_ended():
@@ -100,7 +112,7 @@ MUTANTS = {
     succeeds_parents_that_have_not_ended: (1, 30),
     commit_skips_a_successor: (0, 40),
     forgets_outcomes_of_inherited_segments: (0, 40),
-    inherits_no_unresolved_transactions: (0, 40),
+    inherits_no_unresolved_transactions: (1, 40),
     begins_in_the_first_term: (0, 30),
     lists_ancestors_out_of_order: (0, 30),
 }
