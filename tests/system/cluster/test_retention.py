@@ -9,6 +9,7 @@ from confluent_kafka import TopicPartition as Place
 from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer, TopicPartition
 
+from broker.metadata.records import FIRST_GROUP
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_replication import offsets
 from tests.system.crash.isolated import isolated
@@ -86,8 +87,13 @@ def check_all(brokers, acked):
 
 
 def segments(brokers, node):
-    """Return (range, segment) for every segment on a node."""
-    return {(path.parent.name, path.name) for path in brokers.range_files(node)}
+    """Return (range, segment) for every segment of a topic on a node."""
+    last_of_shards = FIRST_GROUP + len(brokers.nodes)
+    return {
+        (path.parent.name, path.name)
+        for path in brokers.range_files(node)
+        if int(path.parent.name) > last_of_shards
+    }
 
 
 def through_retention(folder):

@@ -21,6 +21,7 @@ from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_cluster_faults import chosen_seed
 from tests.system.cluster.test_replication import WAIT_LIMIT_S
 from wire import codec
+from wire.apis import ApiKey
 from wire.codec.building import build_request
 
 ROUNDS = campaign_size("SEALOG_TWO_PHASE_ROUNDS", 1, soak=2)
@@ -46,8 +47,10 @@ class Processes:
     def members(self):
         return self.brokers.processes
 
-    def coordinator(self):
-        return self.brokers.leader()
+    def coordinator(self, key):
+        node = self.rng.choice(list(self.members))
+        found = self.ask(node, ApiKey.FIND_COORDINATOR, 3, key=key, key_type=1)
+        return found.node_id if found is not None and found.node_id in self.members else node
 
     def advance(self, ms):
         time.sleep(ms / 1000)

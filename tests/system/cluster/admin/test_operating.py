@@ -114,10 +114,10 @@ def test_any_node_reports_status_and_a_node_is_drained_under_load(brokers, work)
     other = next(node for node in brokers.nodes if node not in (leader, brokers.leader()))
     picture = command(brokers, other, "status").output
     assert re.search(
-        r"^cluster \w+ is \w+: 3 nodes, 2 ranges, the controller is node \d$", picture, re.MULTILINE
+        r"^cluster \w+ is \w+: 3 nodes, 5 ranges, the controller is node \d$", picture, re.MULTILINE
     )
     # Under load a follower may lag by an entry, which is drawn with a different symbol.
-    assert picture.count("○") + picture.count("◐") == 6, "two nodes follow in each, and the legend"
+    assert picture.count("○") + picture.count("◐") == 12, "two nodes follow in each, and the legend"
     for words, said in (
         (("add", "7", "--peer", "nowhere"), "invalid peer address"),
         (("add", str(other), "--peer", "127.0.0.1:1"), "the node is up: add is not possible"),
