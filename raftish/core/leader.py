@@ -366,7 +366,8 @@ class Leadership:
             if prev_term is not None:
                 self._send_append(node, progress, self._flush_index, prev_term, (), NO_ROUND)
         commit = min(progress.match, raft.commit)
-        if commit > progress.sent_commit and raft.announces_commits:
+        # A follower that is flushing is told after its response, unless an append has carried the index by then.
+        if commit > progress.sent_commit and raft.announces_commits and progress.match >= self._flush_index:
             # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
             progress.sent_commit = commit
             raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))

@@ -71,6 +71,8 @@ _FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 _REST_AT: Final = BATCH_AT + ASSIGNED_BYTES
 RETRY_FRACTION: Final = 8
 """A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
+MAX_DEFERRED_BYTES: Final = 64 << 10
+"""Up to this size, appends that need no flush wait for the barrier in flight, and then share one proposal."""
 
 
 class Leader(Protocol):
@@ -145,6 +147,9 @@ class RangeReplica(ChainWriter):
         self._waiting_written: list[Outcome] = []
         self._waiting_replicated: list[Outcome] = []
         """These two wait for the queued entries to be written."""
+        self._barriers_in_flight = 0
+        self._is_deferred = False
+        """Whether the queue waits for a barrier to end, and no `_write_out` is scheduled."""
 
     @property
     def tail_has_data(self) -> bool:
@@ -218,7 +223,7 @@ class RangeReplica(ChainWriter):
         """Assign offsets to a validated batch (`wire.records.batch.validate_produced`) and queue it for writing.
 
         Args:
-            batch: Must not be modified until it is written, after the current event-loop iteration.
+            batch: Must not be modified until it is written, in a later event-loop iteration.
             txn_seq: Identifies the batch's transaction; 0 outside transactions.
             require_known_producer: See `ProducerStates.check`.
 
@@ -268,6 +273,8 @@ class RangeReplica(ChainWriter):
         lsn = self.appended_lsn
         if lsn == self._written_lsn:
             self._scheduler.call_soon(self._write_out)
+        elif self._is_deferred and queued_bytes > MAX_DEFERRED_BYTES:
+            self._end_deferral()
         self.appended_lsn = lsn = lsn + 1
         return Appended(base_offset, last_offset, lsn, False)
 
@@ -304,6 +311,8 @@ class RangeReplica(ChainWriter):
                 self._scheduler.call_soon(self._write_out)
             self.appended_lsn += 1
             self._queue_needs_flush |= needs_flush
+            if needs_flush and self._is_deferred:
+                self._end_deferral()
 
     def _not_appendable(self) -> KafkaError:
         return self._not_leading() if self._state == "OPEN" else self._refusal()
@@ -322,7 +331,18 @@ class RangeReplica(ChainWriter):
 
     # fault point: log.write-queued
     def _write_out(self) -> None:
-        """Write what this event-loop iteration has queued, and pass its waiters on."""
+        """Write what is queued, and pass its waiters on.
+
+        Like a group commit for barriers: under load, this sends one round of messages per round trip instead of one
+        per event-loop iteration. Nothing that waits for a flush is held back, so a commit takes no longer.
+        """
+        self._is_deferred = bool(
+            self._barriers_in_flight
+            and not (self._queue_needs_flush or self._waiting_written)
+            and self._queued_bytes <= MAX_DEFERRED_BYTES
+        )
+        if self._is_deferred:
+            return
         self._write_queue()
         if self._waiting_replicated:
             callbacks, self._waiting_replicated = self._waiting_replicated, []
@@ -330,13 +350,24 @@ class RangeReplica(ChainWriter):
             if self._leader.is_alone:
                 self._waiting_written += callbacks
             else:
-                self._leader.barrier(partial(self._barrier_ended, callbacks))
+                self._barriers_in_flight += 1
+                self._leader.barrier(partial(self._write_barrier_ended, callbacks))
         if self._waiting_written:
             callbacks, self._waiting_written = self._waiting_written, []
             if self.is_behind:
                 self.when_caught_up(callbacks)
             else:
                 notify_all_callbacks(self._scheduler, callbacks, None)
+
+    def _write_barrier_ended(self, callbacks: list[Outcome], error: Exception | None) -> None:
+        self._barriers_in_flight -= 1
+        self._barrier_ended(callbacks, error)
+        if self._is_deferred:
+            self._end_deferral()
+
+    def _end_deferral(self) -> None:
+        self._is_deferred = False
+        self._scheduler.call_soon(self._write_out)
 
     def _write_queue(self) -> None:
         """Propose and write the queued batches, followed by the queued Prepare and Outcomes entries."""
@@ -464,6 +495,8 @@ class RangeReplica(ChainWriter):
             self._scheduler.call_soon(callback, self._not_appendable())
         elif self.appended_lsn > self._written_lsn:
             self._waiting_written.append(callback)
+            if self._is_deferred:
+                self._end_deferral()
         elif self.is_behind:
             self.when_caught_up([callback])
         else:
@@ -511,6 +544,8 @@ class RangeReplica(ChainWriter):
         """Have all replicas flush all appends so far, without waiting for the linger time."""
         if self.appended_lsn > self._written_lsn:
             self._queue_needs_flush = True
+            if self._is_deferred:
+                self._end_deferral()
         elif self._leader is not None:
             self._flusher.request(self._log_lsn)
             self._leader.flush_now()

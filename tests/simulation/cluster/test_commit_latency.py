@@ -8,6 +8,7 @@ from unittest.mock import patch
 import pytest
 
 from raftish.core.config import Config
+from raftish.core.messages import AppendRequest
 from tests.simulation.cluster.harness import sim_ranges
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, GivenUp, Transactor, all_seen, check
@@ -105,6 +106,35 @@ def test_resolution_starts_no_flush_between_consecutive_commits(flush_ms):
         for partition in (0, 2, 4):
             scene.timed(producer.write(partition, [b"v"]))
         assert scene.timed(producer.end(True)) <= flush_ms + 2 * ROUND_TRIP_MS
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_writes_behind_a_barrier_share_one_append_and_do_not_delay_a_commit(commits):
+    scene = Scene(2)
+    cluster, leader = scene.cluster, scene.leaders[0]
+    writers = [Transactor(cluster, f"w{number}", "t", PARTITIONS, 2) for number in range(4)]
+    for one in (*writers, scene.producer):
+        list(one.begin())
+        list(one.write(0, [b"joined"]))
+    cluster.advance(1_000)
+    group, appends = cluster.members[leader].topics.get("t").group_of(0), []
+
+    def count(node, number, message):
+        if number == group and isinstance(message, AppendRequest) and message.entries:
+            appends.append(len(message.entries))
+
+    cluster.lost = count
+    clients = [cluster.client(leader) for _ in writers]
+    for one, client in zip(writers, clients, strict=True):
+        version, fields = one.to_write(0, [b"v"], 1)
+        client.send(ApiKey.PRODUCE, version, **fields)
+        cluster.advance(ROUND_TRIP_MS / 20)
+    if commits:
+        assert scene.timed(scene.producer.end(True)) <= FLUSH_MS + 2 * ROUND_TRIP_MS
+    else:
+        cluster.advance(2 * ROUND_TRIP_MS)
+    assert all(client.answers for client in clients)
+    assert appends == [1, 1] + [3 + commits] * 2
 
 
 def test_flushing_each_write_at_once_makes_the_commit_wait_for_a_second_flush():
