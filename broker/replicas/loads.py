@@ -45,7 +45,7 @@ def is_worth_reporting(load: Load, reported: Load) -> bool:
 @dataclass(slots=True)
 class _Measured:
     replica: RangeReplica
-    lsn: int
+    written_bytes: int
     bytes_per_s: float = 0.0
     log_bytes: int = 0
     reported: Load | None = None
@@ -78,10 +78,10 @@ class LoadMeter:
         for group, replica in changed.items():
             self._track(group, replica)
         for one in self._active.values():
-            if one.replica.appended_lsn != one.lsn:
-                rate = (one.replica.appended_lsn - one.lsn) / seconds
+            if one.replica.written_bytes != one.written_bytes:
+                rate = (one.replica.written_bytes - one.written_bytes) / seconds
                 one.bytes_per_s += SMOOTHING * (rate - one.bytes_per_s)
-                one.lsn = one.replica.appended_lsn
+                one.written_bytes = one.replica.written_bytes
                 one.log_bytes = _size(one.replica)
             else:
                 one.bytes_per_s *= 1 - SMOOTHING
@@ -95,7 +95,7 @@ class LoadMeter:
                 self._ended.add(group)
             return
         if one is None or one.replica is not replica:
-            one = _Measured(replica, replica.appended_lsn, log_bytes=_size(replica), reported=reported)
+            one = _Measured(replica, replica.written_bytes, log_bytes=_size(replica), reported=reported)
         self._measured[group] = self._active[group] = one
         self._ended.discard(group)
 

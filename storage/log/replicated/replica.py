@@ -157,6 +157,11 @@ class RangeReplica(ChainWriter):
         return bool(self._queue) or any(index.runs for index in self._active.indexes.values())
 
     @property
+    def written_bytes(self) -> int:
+        """How much was written since the replica was opened."""
+        return self._log_lsn
+
+    @property
     def is_retiring(self) -> bool:
         """Whether the log has a retire entry. Appends are rejected unless it is truncated."""
         return self._retired_at > 0

@@ -37,6 +37,11 @@ class Deployment:
             return self.single.client()
         return self.cluster.client(self.controller if node is None else node)
 
+    def coordinate_on_controller(self, *keys: str) -> None:
+        """Move the shards of these transactional ids and groups to the controller, so that `client()` serves them."""
+        for key in keys if self.is_cluster else ():
+            self.cluster.move_coordinator(key, self.controller)
+
     def advance(self, ms: float) -> None:
         (self.cluster if self.is_cluster else self.single.scheduler).advance(ms)
 

@@ -35,6 +35,7 @@ def init_producer(brokers: Deployment, producer_id: int, epoch: int) -> Any:
 
 def test_only_the_coordinator_lists_groups_and_transactions(brokers: Deployment) -> None:
     brokers.create("t")
+    brokers.coordinate_on_controller("txn", "group")
     producer = Producer(brokers.client(), "txn")
     producer.init()
     assert producer.commit_offsets("group", {("t", 0): 0}) is ErrorCode.none
@@ -121,6 +122,7 @@ def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
 ) -> None:
     for name in ("t", "kept"):
         brokers.create(name, assignment=[sorted(brokers.nodes, key=lambda node: node != brokers.controller)])
+    brokers.coordinate_on_controller("txn", "group")
     producer = Producer(brokers.client(), "txn", timeout_ms=600_000)
     producer.init()
     assert producer.commit_offsets("group", {("t", 0): 7}) is ErrorCode.none
@@ -131,6 +133,7 @@ def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
     brokers.create("t")
     if restart:
         brokers.restart()
+        brokers.coordinate_on_controller("txn", "group")
         producer.client = brokers.client()
     assert brokers.produce("t", batch(b"new")).base_offset == 0
     assert list_offset(brokers.client(brokers.leaders("t")[0]), "t", committed=True) == 1
@@ -142,6 +145,7 @@ def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
 
 def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deployment) -> None:
     """kafka-go leaves both fields at Go's zero value."""
+    brokers.coordinate_on_controller("txn")
     assert init_producer(brokers, 5, 0).error_code is ErrorCode.producer_fenced
     answer = init_producer(brokers, 0, 0)
     assert (answer.error_code, answer.producer_epoch) == (ErrorCode.none, 0)
@@ -151,6 +155,7 @@ def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deploym
 def test_a_plain_batch_is_refused_right_after_a_transactional_one(brokers: Deployment) -> None:
     """On a cluster, the transactional batch is acknowledged before Raft commits it."""
     brokers.create("t", assignment=[sorted(brokers.nodes, key=lambda node: node != brokers.controller)])
+    brokers.coordinate_on_controller("txn")
     producer = Producer(brokers.client(), "txn")
     producer.init()
     assert producer.send("t", {0: [b"a"]}) == {0: ErrorCode.none}

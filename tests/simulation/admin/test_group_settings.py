@@ -62,6 +62,7 @@ def test_settings_are_durable_and_listed_until_they_are_deleted(brokers: Deploym
 
 def test_settings_apply_to_the_members_of_their_group_only(brokers: Deployment) -> None:
     alter(brokers, "short", SHORT)
+    brokers.coordinate_on_controller("short", "usual")
 
     def heartbeat(group: str, epoch: int) -> Any:
         joining = {"rebalance_timeout": 60_000, "subscribed_topic_names": ["t"], "topic_partitions": []}

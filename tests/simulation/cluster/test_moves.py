@@ -18,7 +18,6 @@ from broker.metadata.node_registry import NodeState, is_removed
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.hard_states import HardStateTable
-from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
 from raftish.core.entries import HardState
@@ -120,8 +119,7 @@ def test_node_without_replicas_is_removed_and_shuts_down():
 
 
 def test_late_joining_node_receives_the_metadata_as_a_snapshot(monkeypatch):
-    small = partial(MetadataGroup, limits=LogLimits(part_bytes=1024, keep_bytes=0))
-    monkeypatch.setattr(member_module, "MetadataGroup", small)
+    monkeypatch.setattr(member_module, "LogLimits", partial(LogLimits, part_bytes=1024, keep_bytes=0))
     cluster = SimRanges(5, snapshot_log_bytes=2000)
     for number in range(12):
         cluster.create_topic(f"t{number}", 2)

@@ -276,8 +276,8 @@ def test_isolated_controller_closes_waiting_connections():
     controller = cluster.controller()
     client = cluster.client(controller.node_id)
     cluster.isolate(controller.node_id)
-    fields = {"transactional_id": None, "transaction_timeout": -1, "producer_id": -1, "producer_epoch": -1}
-    client.send(ApiKey.INIT_PRODUCER_ID, 4, **fields)
+    topic = {"name": "t", "num_partitions": 1, "replication_factor": 1}
+    client.send(ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=30_000)
     cluster.run_until(lambda: client.closed)
     assert not client.answers
     assert controller.node.controller is None

@@ -111,7 +111,7 @@ def test_the_work_for_one_topic_does_not_grow_with_the_number_of_topics():
             controller.topics.create("measured", 3, {}, results.append)
         cluster.run_until(lambda: results)
         with counting_lines("broker", "txn") as more_lines:
-            controller.topics.delete(results[0], (), results.append)
+            controller.topics.delete(results[0], results.append)
         cluster.run_until(lambda: len(results) == 2)
         return lines + more_lines
 
@@ -155,7 +155,7 @@ def test_cached_summaries_follow_failures_splits_moves_and_deletions(seed):
     watch(1_000)
     controller = cluster.controller().node.controller
     controller.layouts.split(controller.topics.get("t"), [1], lambda result: None)
-    controller.topics.delete(controller.topics.get("deleted"), (), lambda error: None)
+    controller.topics.delete(controller.topics.get("deleted"), lambda error: None)
     watch(1_000)
     cluster.come(3, (0, 1, 2))
     operator.wants("add", 3)

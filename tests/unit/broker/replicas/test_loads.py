@@ -22,7 +22,7 @@ INTERVAL_MS = 1000
 class Replica:
     """A fake replica with only the attributes that `LoadMeter` reads."""
 
-    appended_lsn: int = 0
+    written_bytes: int = 0
     flush_ms: float = 2.0
     written: dict[int, int] = field(default_factory=dict)
 
@@ -30,7 +30,7 @@ class Replica:
     def active(self):
         return SimpleNamespace(
             state="WRITABLE",
-            end=self.appended_lsn,
+            end=self.written_bytes,
             indexes={n: SimpleNamespace(size_bytes=size) for n, size in self.written.items()},
         )
 
@@ -39,7 +39,7 @@ class Replica:
         return [self.active]
 
     def append(self, size, partition=0):
-        self.appended_lsn += size
+        self.written_bytes += size
         self.written[partition] = self.written.get(partition, 0) + size
 
 
@@ -57,7 +57,7 @@ class Pair:
     def turn(self):
         """Advance by one interval, send a report, and return the Raft groups that it lists."""
         self.now_ms += INTERVAL_MS
-        lsns = {group: replica.appended_lsn for group, replica in self.led.items()}
+        lsns = {group: replica.written_bytes for group, replica in self.led.items()}
         changed = sorted({group for group, _ in lsns.items() ^ self._lsns.items()})
         self._lsns = lsns
         self.node.measure({group: self.led.get(group) for group in changed}, self.now_ms)
