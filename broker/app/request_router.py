@@ -10,9 +10,9 @@ instead of returning an error, because its proposals may still commit.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -303,6 +303,9 @@ class RequestRouter:
     # garbage collection.
 
     def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
+        if not self.topics.changing:
+            self._admit(call, request, deadline_ms)
+            return
         admit = partial(self._admit, call, request, deadline_ms)
         self._when_ready(call, request, deadline_ms, admit, otherwise=admit)
 
@@ -317,14 +320,12 @@ class RequestRouter:
 
     def _join(self, call: Call, request: Any, deadline_ms: int) -> Steps[None]:
         """Join the request's transaction at the ranges that it has not written to yet, then write."""
-        unjoined: Unjoined = {}
-        batches = self._batches(call, request)
-        while True:
-            some = list(islice(batches, CHECKED_PER_STEP))
-            self.participants.find_unjoined(some, unjoined)
-            if len(some) < CHECKED_PER_STEP:
-                break
-            yield 5 * CHECKED_PER_STEP
+        unjoined: Unjoined = defaultdict(list)
+        find_unjoined = self.participants.find_unjoined
+        for number, (partition, records) in enumerate(self._batches(call, request), 1):
+            find_unjoined(partition, records or b"", unjoined)
+            if not number % CHECKED_PER_STEP:
+                yield 5 * CHECKED_PER_STEP
         refused: dict[tuple[int, int], KafkaError] = {}
         call.refused_producers = refused
         if not unjoined:

@@ -23,7 +23,6 @@ from txn.store import NotLeading, OutcomeUnknown, StoreFailed, TryAgain
 from txn.store.core.state import Batch
 from txn.store.core.waiters import Callback, Waiters
 from wire.errors import KafkaError
-from wire.records.batch import parse_header
 
 LINGER_MS: Final = 100
 MAX_LINGERING_BYTES: Final = 64 << 10
@@ -144,11 +143,11 @@ class ShardJournal:
             return True
         if self._leadership.transfer_target is not None:
             return self._postpone()
-        data = shard_log.encode(
+        header, data = shard_log.encode(
             self.log_start, self._metadata_index(), self._payloads, self._scheduler.now_ms()
         )
         try:
-            position = self._replica.append(self._number, parse_header(data), data).lsn
+            position = self._replica.append(self._number, header, data).lsn
         except KafkaError:
             # The range is held or retiring, or the disk is full.
             return self._postpone()

@@ -8,14 +8,25 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from functools import lru_cache
 from typing import Any, Final, NamedTuple
 
 import msgpack
+from crc32c import crc32c
 from typing_extensions import Buffer
 
 from storage.log.range_reader import RangeReader
 from txn.store import Value
-from wire.records.batch import BATCH_HEADER_SIZE, pack_batch
+from wire.records.batch import (
+    BATCH_HEADER_SIZE,
+    CRC_START,
+    LOG_OVERHEAD,
+    MAGIC,
+    NO_PRODUCER_EPOCH,
+    NO_PRODUCER_ID,
+    NO_SEQUENCE,
+    BatchHeader,
+)
 from wire.records.encoding import write_varint
 
 READ_BYTES: Final = 64 << 10
@@ -23,6 +34,10 @@ READ_BYTES: Final = 64 << 10
 MAX_OVERHEAD_BYTES: Final = BATCH_HEADER_SIZE + 31
 """What `encode` adds to the store batches."""
 
+_UNCHECKED: Final = struct.Struct(">8xiibI")
+_CHECKED: Final = struct.Struct(">6xqqqhii")
+"""The batch header before and after `CRC_START`, without the fields that are 0."""
+_NO_PRODUCER: Final = (NO_PRODUCER_ID, NO_PRODUCER_EPOCH, NO_SEQUENCE)
 _KEY: Final = struct.Struct(">4sqq")
 _BEFORE_KEY: Final = bytes([0, 0, 0, 32])
 """Attributes, timestamp delta, offset delta and key length."""
@@ -38,20 +53,34 @@ class ShardMarks(NamedTuple):
     """How far the writer had applied the cluster metadata."""
 
 
-def encode(log_start: int, metadata_index: int, payloads: Sequence[bytes], now_ms: int) -> bytes:
-    """Return the record batch for these store batches. `build_batch` gives the same bytes at three times the cost."""
+def encode(
+    log_start: int, metadata_index: int, payloads: Sequence[bytes], now_ms: int
+) -> tuple[BatchHeader, bytes]:
+    """Return the record batch for these store batches. `build_batch` gives the same bytes at ten times the cost."""
     value = b"".join(payloads)
-    head = bytearray(_KEY.pack(_BEFORE_KEY, log_start, metadata_index))
-    write_varint(head, len(value))
-    record = bytearray()
-    write_varint(record, len(head) + len(value) + 1)
-    return pack_batch(
-        b"".join((record, head, value, _NO_HEADERS)),
-        record_count=1,
-        last_offset_delta=0,
-        base_timestamp=now_ms,
-        max_timestamp=now_ms,
+    before, after = _lengths(len(value))
+    checked = b"".join(
+        (
+            _CHECKED.pack(now_ms, now_ms, *_NO_PRODUCER, 1),
+            before,
+            _KEY.pack(_BEFORE_KEY, log_start, metadata_index),
+            after,
+            value,
+            _NO_HEADERS,
+        )
     )
+    size, crc = CRC_START + len(checked), crc32c(checked)
+    header = BatchHeader(0, size, -1, MAGIC, crc, 0, 0, now_ms, now_ms, *_NO_PRODUCER, 1)
+    return header, _UNCHECKED.pack(size - LOG_OVERHEAD, -1, MAGIC, crc) + checked
+
+
+@lru_cache(maxsize=4096)
+def _lengths(value_bytes: int) -> tuple[bytes, bytes]:
+    """Return the encoded lengths of a record and of its value."""
+    record, value = bytearray(), bytearray()
+    write_varint(value, value_bytes)
+    write_varint(record, _KEY.size + len(value) + value_bytes + len(_NO_HEADERS))
+    return bytes(record), bytes(value)
 
 
 def decode(batch: Buffer) -> tuple[ShardMarks, memoryview]:

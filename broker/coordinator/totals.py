@@ -7,9 +7,13 @@ arrives may take the node over a limit, which then refuses only what is new.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from operator import attrgetter
 
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.usage import GroupUsage
+
+_OPEN_COUNT = attrgetter("coordinator.open.count")
+"""Every transaction adds up all shards, so this avoids a call for each."""
 
 
 class ShardTotals:
@@ -22,7 +26,7 @@ class ShardTotals:
         return sum(shard.coordinator.id_count for shard in self._shards())
 
     def open_transactions(self) -> int:
-        return sum(shard.coordinator.open.count for shard in self._shards())
+        return sum(map(_OPEN_COUNT, self._shards()))
 
     def open_transactions_of(self, owner: str) -> int:
         return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards())

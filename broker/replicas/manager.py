@@ -283,10 +283,10 @@ class ReplicaManager:
 
         The replica stays in its group meanwhile. It votes and applies retention, which may free the space.
         """
-        if isinstance(message, AppendRequest):
-            replica = self.replica_of(group)
+        if type(message) is AppendRequest:
+            replica = self.replica_of(group) if message.entries else None
             return replica is None or replica.make_room(message.entries)
-        return not (isinstance(message, SnapshotRequest) and self.disk_guard.is_full and _is_range(group))
+        return not (type(message) is SnapshotRequest and self.disk_guard.is_full and _is_range(group))
 
     def create_again(self, hosted: HostedReplica) -> None:
         """Repeat the creation of a replica after a disk error, as soon as the disk has room."""

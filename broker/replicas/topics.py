@@ -38,6 +38,7 @@ class AbsentRange(RangeReader):
     """An empty log that stands in for a missing replica. Handlers check leadership first, so it is never written."""
 
     term = -1
+    leads = False
     directory = ""
 
     def __init__(self, first: int, last: int) -> None:
@@ -335,10 +336,11 @@ class RangeTopics:
     def progressed(self, group: int, partitions: Iterable[int]) -> None:
         record = self.ranges.get(group)
         topic = self._by_name.get(record.topic) if record is not None else None
-        if topic is not None:
+        if record is not None and topic is not None and record.last < len(topic.partitions):
+            known = topic.partitions
             for index in partitions:
-                if index < len(topic.partitions):
-                    topic.partitions[index].wake()
+                if known[index].waiters:
+                    known[index].wake()
 
     def wake(self, group: int) -> None:
         """Wake the requests that wait on the range's partitions, because its leader has changed."""

@@ -109,8 +109,7 @@ class RangesView:
 
     def leads(self, partition: Partition) -> bool:
         """Return whether this node believes that it leads the partition."""
-        leads: bool = getattr(partition.log, "leads", False)
-        return leads or self._has_failed_alone(self._hosted(partition))
+        return partition.log.leads or self._has_failed_alone(self._hosted(partition))
 
     @staticmethod
     def _has_failed_alone(hosted: HostedReplica | None) -> bool:
@@ -315,6 +314,12 @@ class RangesView:
 
     def leader_of(self, group: int) -> int | None:
         """Return the leader of a range, or None if none is known."""
+        joined = self._joined(group)
+        if joined is not None and group in self._topics.ranges:
+            raft, led = joined.raft, self._leaders.get(group)
+            # The usual case, which the commit protocol meets for every message: a follower that knows its leader.
+            if raft.leader not in (None, self.node_id) and (led is None or led.term <= raft.term):
+                return raft.leader
         leader = self.of_group(group).leader
         return leader if leader != NO_NODE else None
 

@@ -107,10 +107,7 @@ class Memberships:
         self._known = list(known)
         if not self._known:
             raise ValueError("a Raft group needs an initial membership")
-
-    @property
-    def current(self) -> Membership:
-        return self._known[-1][1]
+        self.current = self._known[-1][1]
 
     @property
     def index(self) -> int:
@@ -122,11 +119,13 @@ class Memberships:
 
     def append(self, index: int, membership: Membership) -> None:
         self._known.append((index, membership))
+        self.current = membership
 
     def truncate(self, first: int) -> bool:
         """Drop the configurations from index `first` on. Returns whether the current one changed."""
         count = len(self._known)
         self._known = [known for known in self._known if known[0] < first]
+        self.current = self._known[-1][1]
         return len(self._known) != count
 
     def forget_before(self, commit: int) -> None:

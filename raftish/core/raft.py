@@ -370,7 +370,8 @@ class Raft:
             if not self.leadership.progress:
                 self.is_alone = self.leadership.is_alone()
         else:
-            self.rebuild.finish_if_caught_up()
+            if self.outbox.hard_state.rebuilding:
+                self.rebuild.finish_if_caught_up()
             self.following.acknowledge()
             self.following.answer_barrier()
         output = self.outbox.take(self.log)
@@ -380,7 +381,7 @@ class Raft:
     # `ReplicaState`: used by `Leadership`, `Following` and `Suspicion`.
 
     def send(self, message: Message) -> None:
-        self.outbox.send(message)
+        self.outbox.output.messages.append(message)
 
     def send_when_durable(self, message: Message) -> None:
         """Send when this node's term and vote are durable."""
@@ -615,8 +616,9 @@ class Raft:
             self._move(Role.FOLLOWER)
         self.leader = leader
         self._leader_contact_ms = self.now_ms
-        self._known_suspects.clear()
-        self._terms_abstained.clear()
+        if self._known_suspects or self._terms_abstained:
+            self._known_suspects.clear()
+            self._terms_abstained.clear()
         self._arm_timeout()
 
     def _on_append_request(self, message: AppendRequest) -> None:

@@ -16,7 +16,6 @@ from typing import Protocol
 
 from raftish.core.entries import PAYLOAD, Entry, HardState
 from raftish.core.membership import Change, Membership
-from raftish.core.messages import Message
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.core.rebuild import Bounds
@@ -326,9 +325,6 @@ class Group:
             raise GroupFailed(str(self.failure)) from self.failure
 
     # Called by the host.
-
-    def step(self, message: Message, now_ms: float) -> None:
-        self.raft.step(message, now_ms)
 
     def process_output(self) -> Output | None:
         """Take the core's output, write it and apply committed entries. The host sends the returned messages."""

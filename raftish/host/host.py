@@ -151,7 +151,7 @@ class Host:
     def received(self, number: int, message: Message) -> None:
         group = self.groups.get(number)
         if group is not None and group.failure is None and message.target == self.node:
-            group.step(message, self.scheduler.monotonic_ms())
+            group.raft.step(message, self.scheduler.monotonic_ms())
             if group not in self._woken:
                 self.wake(group)
 

@@ -11,39 +11,35 @@ from storage.segment.segment_file import Segment
 
 
 class FlushRound:
-    """Flushes the segments with unflushed bytes. `done` is called once, with None or the first error."""
+    """Starts to flush the segments with unflushed bytes, and `folder` if that has a new file.
 
-    __slots__ = ("_awaited", "_done", "_marks")
+    `done` is called once, with None or the first error, unless `awaited` is 0 from the start.
+    """
 
-    def __init__(self, done: FlushDone) -> None:
+    __slots__ = ("_done", "_marks", "awaited")
+
+    def __init__(self, disk: Disk, segments: list[Segment], folder: str | None, done: FlushDone) -> None:
         self._marks: list[tuple[Segment, int]] = []
-        self._awaited = 0
+        self.awaited = 0
         self._done = done
-
-    def start(self, disk: Disk, segments: list[Segment], folder: str | None) -> bool:
-        """Start the flushes. Returns False, and never calls `done`, if there is nothing to flush.
-
-        `folder`, if given, is a directory to flush as well because it has a new file.
-        """
         if folder is not None:
-            self._awaited = 1
+            self.awaited = 1
             disk.start_flush_dir(folder, self._flushed)
         for segment in segments:
             if segment.durable_end < segment.end:
                 self._marks.append((segment, segment.end))
-                self._awaited += 1
+                self.awaited += 1
                 disk.start_flush(segment.file(), self._flushed)
-        return self._awaited > 0
 
     def _flushed(self, error: OSError | None) -> None:
-        if self._awaited <= 0:
+        if self.awaited <= 0:
             return
         if error is not None:
-            self._awaited = 0
+            self.awaited = 0
             self._done(error)
             return
-        self._awaited -= 1
-        if self._awaited:
+        self.awaited -= 1
+        if self.awaited:
             return
         for segment, end in self._marks:
             segment.durable_end = end
@@ -59,4 +55,4 @@ class FlushRound:
 
     def abandon(self) -> None:
         """Ignore the remaining flush results, because the range is closed or has failed."""
-        self._awaited = 0
+        self.awaited = 0

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
 import msgpack
+from msgspec import Struct, field
 
 from storage.log.partition_transactions import PartitionTransactions
 from storage.segment.format import unpack
@@ -19,17 +20,16 @@ AbortedRange = tuple[int, int, int, int]
 """(partition, producer id, first offset, last offset)"""
 
 
-class _Unresolved:
+class _Unresolved(Struct, eq=False):
     """One unresolved transaction."""
 
-    __slots__ = ("prepares", "writes")
-
-    def __init__(self) -> None:
-        self.writes: dict[int, list[int]] = {}
-        """By partition: the first and last offset of each stretch in which its producer wrote for no other
-        transaction. There is more than one stretch only if a delayed batch follows those of a later transaction."""
-        self.prepares: tuple[tuple[int, LossTerms], ...] = ()
-        """(term, loss terms) of the first Prepare entry of each term, in log order."""
+    writes: dict[int, list[int]] = field(default_factory=dict)
+    """By partition: the first and last offset of each stretch in which its producer wrote for no other
+    transaction. There is more than one stretch only if a delayed batch follows those of a later transaction."""
+    prepares: tuple[tuple[int, LossTerms], ...] = ()
+    """(term, loss terms) of the first Prepare entry of each term, in log order."""
+    is_open: bool = True
+    """False if `show_committed` has closed it in all partitions of `writes`."""
 
 
 class RangeTransactions:
@@ -58,6 +58,7 @@ class RangeTransactions:
         if offsets is None:
             self._latest[writer] = transaction.writes[partition] = [first, last]
             self._partitions[partition].opened(key, first)
+            transaction.is_open = True
         elif self._latest.get(writer) is offsets:
             offsets[-1] = last
         else:
@@ -96,12 +97,11 @@ class RangeTransactions:
             return
         producer_id = key[0]
         for partition, offsets in transaction.writes.items():
-            state = self._partitions[partition]
             if aborted is not None:
                 for first, last in zip(offsets[::2], offsets[1::2], strict=True):
-                    state.add_aborted(producer_id, first, last)
+                    self._partitions[partition].add_aborted(producer_id, first, last)
                     aborted.append((partition, producer_id, first, last))
-            if state.closed(key):
+            if transaction.is_open and self._partitions[partition].closed(key):
                 self.released[partition] = None
             if self._latest.get((partition, producer_id)) is offsets:
                 del self._latest[partition, producer_id]
@@ -117,6 +117,7 @@ class RangeTransactions:
         transaction = self._unresolved.get(key)
         if transaction is None:
             return []
+        transaction.is_open = False
         return [partition for partition in transaction.writes if self._partitions[partition].closed(key)]
 
     # Queries.
@@ -153,8 +154,11 @@ class RangeTransactions:
             None if a partition has no such entry. Any other result stays the same until the transaction is resolved.
         """
         transaction = self._unresolved.get(key)
-        if transaction is None:
+        if transaction is None or not transaction.prepares:
             return None
+        term, ((begin, end, value), *_) = transaction.prepares[0]
+        if term >= joined_term and begin <= first and last <= end:
+            return value
         highest = 0
         while first <= last:
             covered_to, loss_term = last, None

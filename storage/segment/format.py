@@ -281,7 +281,7 @@ def encode_end_mark(header: HeaderBlock, position: int) -> bytes:
 def encode_control_entry(flag: int, payload: bytes, term: int, claim: int, salt: int, position: int) -> bytes:
     """Encode a control entry with its header. `claim` is the durable position to record."""
     body = _CONTROL_BODY.pack(crc32c(payload), len(payload)) + payload
-    body += bytes(max(0, BATCH_PREFIX_BYTES - len(body)))
+    body = body.ljust(BATCH_PREFIX_BYTES, b"\0")
     header = pack_entry_body(ENTRY_MAGIC, flag, len(body), 0, term, 0, claim)
     crc = pack_crc(crc32c(header + body[:BATCH_PREFIX_BYTES], salt ^ position))
     return crc + header + body

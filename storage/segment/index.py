@@ -80,14 +80,12 @@ class OffsetIndex:
         self.end_offset = end_offset
         self.size_bytes += size
         sizes = self.sizes
-        if sizes:
-            grown = sizes[-1] + size
-            if grown <= run and self.positions[-1] + sizes[-1] == position and self.epochs[-1][0] == term:
-                sizes[-1] = grown
-                self.timestamps[-1] = self.max_timestamp
-                return False
         if not self.epochs or self.epochs[-1][0] != term:
             self.epochs.append((term, base_offset))
+        elif sizes and self.positions[-1] + sizes[-1] == position and sizes[-1] + size <= run:
+            sizes[-1] += size
+            self.timestamps[-1] = self.max_timestamp
+            return False
         self.bases.append(base_offset)
         self.positions.append(position)
         sizes.append(size)

@@ -51,7 +51,17 @@ MEMBERSHIP: Final = 2
 class Numbering:
     """The sparse Raft index of one segment. Positions are byte offsets in its file."""
 
-    __slots__ = ("first_index", "last_index", "members", "places", "positions", "stored", "terms")
+    __slots__ = (
+        "first_index",
+        "last_index",
+        "members",
+        "places",
+        "positions",
+        "sample_at",
+        "sampled_term",
+        "stored",
+        "terms",
+    )
 
     def __init__(self, first_index: int) -> None:
         self.first_index = first_index
@@ -63,6 +73,8 @@ class Numbering:
         self.places = array("Q")
         """The sampled Raft indexes. `positions` holds their file positions."""
         self.positions = array("I")
+        self.sample_at, self.sampled_term = 0, -1
+        """The result and the term of the last `add`."""
         self.stored: tuple[int, int, int] | None = None
         """For a sealed segment: the position, count and CRC of the samples in the footer."""
 
@@ -83,11 +95,13 @@ class Numbering:
         if not positions or position - positions[-1] >= POSITION_EVERY_BYTES:
             positions.append(position)
             self.places.append(index)
-        return positions[-1] + POSITION_EVERY_BYTES
+        self.sample_at, self.sampled_term = positions[-1] + POSITION_EVERY_BYTES, term
+        return self.sample_at
 
     def truncate(self, index: int) -> None:
         """Forget the entries from `index` on."""
         self.last_index = min(self.last_index, index - 1)
+        self.sampled_term = -1
         while self.terms and self.terms[-1][0] >= index:
             self.terms.pop()
         while self.members and self.members[-1][0] >= index:

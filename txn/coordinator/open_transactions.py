@@ -52,23 +52,19 @@ class OpenTransactions:
         """By transactional id. An id may change its owner while its transaction is open."""
         self.forget_member: Callable[[Transaction], None] = lambda _: None
         """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
-        self._count = 0
+        self.count = 0
+        """The number of transactions that are open or ending."""
         self._next_seq = first_seq
         self._timer: Timer | None = None
         self._timer_at_ms = 0
 
     def restore(self) -> None:
         """Count the open transactions of the restored ids and start the deadline timer."""
-        self._count = sum(held.open is not None for held in self._ids)
+        self.count = sum(held.open is not None for held in self._ids)
         for held in self._ids:
             if held.open is not None and held.owner:
                 self._charge(held)
         self._arm_timer()
-
-    @property
-    def count(self) -> int:
-        """The number of transactions that are open or ending."""
-        return self._count
 
     def __iter__(self) -> Iterator[Transaction]:
         """Yield the open transactions in deadline order, using the index instead of scanning all ids."""
@@ -109,7 +105,7 @@ class OpenTransactions:
         self._next_seq += 1
         held.open = transaction
         self._ids.used(held)
-        self._count += 1
+        self.count += 1
         if self._timer is None or deadline_ms < self._timer_at_ms:
             self.store_header(transaction)
             self._arm_timer()
@@ -140,7 +136,7 @@ class OpenTransactions:
     def closed(self, held: TransactionalId) -> None:
         """Clear the id's finished transaction and resume its waiting requests."""
         held.open = None
-        self._count -= 1
+        self.count -= 1
         owner = self._charged_to.pop(held.name, None)
         if owner is not None:
             self.by_owner[owner] -= 1

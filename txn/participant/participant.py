@@ -142,7 +142,7 @@ class Participant:
 
     def receive(self, message: ToParticipant, reply: SendToCoordinator) -> None:
         """Handle a coordinator's message. `reply` sends to the node that it came from."""
-        if type(message) is Joined or type(message) is JoinRefused:
+        if type(message) is Joined:
             self._on_join_response(message)
         elif type(message) is Prepare:
             self._on_prepare(message, reply)
@@ -152,6 +152,8 @@ class Participant:
             self._on_resolve(message, reply)
         elif type(message) is Status:
             self._on_status(message)
+        elif type(message) is JoinRefused:
+            self._on_join_response(message)
 
     def close(self) -> None:
         """End the term. Waiting Joins fail with NOT_LEADER_OR_FOLLOWER, and inquiries end in doubt."""

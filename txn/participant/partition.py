@@ -39,7 +39,6 @@ class Partition:
 
     __slots__ = (
         "_state",
-        "_waiters",
         "acknowledged_end",
         "bytes_in",
         "bytes_out",
@@ -50,6 +49,7 @@ class Partition:
         "topic",
         "topic_id",
         "transactions",
+        "waiters",
     )
 
     def __init__(self, topic: str, topic_id: UUID, index: int, log: RangeReplica) -> None:
@@ -63,7 +63,7 @@ class Partition:
         """The first offset of the remote log (`broker.tiering`); above every offset if there is none."""
         self._state = log.partition(index)
         self.transactions = self._state.transactions
-        self._waiters: dict[Waiter, None] = {}
+        self.waiters: dict[Waiter, None] = {}
         self.bytes_in = self.bytes_out = self.records_in = 0
         """Client traffic on this node since the process started, for metrics."""
 
@@ -209,12 +209,12 @@ class Partition:
 
     def add_waiter(self, waiter: Waiter) -> None:
         """Call `waiter` whenever the high watermark or the last stable offset moves."""
-        self._waiters[waiter] = None
+        self.waiters[waiter] = None
 
     def remove_waiter(self, waiter: Waiter) -> None:
-        self._waiters.pop(waiter, None)
+        self.waiters.pop(waiter, None)
 
     def wake(self) -> None:
-        if self._waiters:
-            for waiter in list(self._waiters):
+        if self.waiters:
+            for waiter in list(self.waiters):
                 waiter()

@@ -134,7 +134,8 @@ def _append(
             raise KafkaError(ErrorCode.unknown_topic_id)
         partition = node.topics.partition(topic, part.index)
         assert topic is not None
-        if not state.view.leads(partition):
+        log = partition.log
+        if not log.leads and not state.view.leads(partition):
             raise KafkaError(ErrorCode.not_leader_or_follower)
         if validated is None:
             allow_zstd = call.version >= ZSTD_VERSION
@@ -143,8 +144,9 @@ def _append(
             return _rejected(state, partition, key, part, validated)
         header, records = validated
         append_time_ms = header.max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
-        overtakes = bool(call.first_sequences) and retried_batches.overtakes(call, key, part.index, header)
-        log = partition.log
+        overtakes = (
+            retried_batches.overtakes(call, key, part.index, header) if call.first_sequences else False
+        )
         if topic.rules.min_insync_replicas > 1 and state.acks == -1:
             wait = state.view.replica_wait(partition, topic.rules.min_insync_replicas)
             if wait is not None:

@@ -5,7 +5,8 @@ Each has a `Participant` for the length of one term. It is created when it is fi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Collection
 from functools import partial
 
 from typing_extensions import Buffer
@@ -21,9 +22,9 @@ from txn.messages import Scope
 from txn.participant.participant import Inquiry, Participant, Producer, Writer, Written
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import TRANSACTIONAL_BIT, parse_header
+from wire.records.batch import transactional_producer
 
-Unjoined = dict[tuple[object, Producer], list[Partition]]
+Unjoined = defaultdict[tuple[object, Producer], list[Partition]]
 """By log and producer: the partitions of a Produce request that need a Join."""
 
 
@@ -150,25 +151,20 @@ class RangeParticipants:
 
     # Before the Produce handler runs.
 
-    def find_unjoined(self, batches: Iterable[tuple[Partition, Buffer | None]], found: Unjoined) -> None:
-        """Add the partitions led here that the producers of these record batches may not write to yet."""
-        for partition, records in batches:
-            if records is None:
-                continue
-            try:
-                header = parse_header(records)
-            except KafkaError:
-                continue  # The Produce handler reports the malformed batch.
-            if header.attributes & TRANSACTIONAL_BIT:
-                log, producer = partition.log, (header.producer_id, header.producer_epoch)
-                participant = self._by_log.get(log)
-                if participant is not None:
-                    writer = participant.writers.get(producer)
-                    if writer is not None and partition.index in writer.joined:
-                        continue
-                elif not self._view.leads(partition):
-                    continue
-                found.setdefault((log, producer), []).append(partition)
+    def find_unjoined(self, partition: Partition, records: Buffer, found: Unjoined) -> None:
+        """Add the partition if it is led here and the batch's transaction may not write to it yet."""
+        producer = transactional_producer(records)  # The Produce handler reports a malformed batch.
+        if producer is None:
+            return
+        log = partition.log
+        participant = self._by_log.get(log)
+        if participant is not None:
+            writer = participant.writers.get(producer)
+            if writer is not None and partition.index in writer.joined:
+                return
+        elif not self._view.leads(partition):
+            return
+        found[log, producer].append(partition)
 
     def join(
         self,

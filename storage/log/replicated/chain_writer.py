@@ -22,6 +22,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final, Literal
 
 from crc32c import crc32c
@@ -45,6 +46,7 @@ from storage.segment.format import (
     BATCH_PREFIX_BYTES,
     ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
+    GUARDED_BYTES,
     MEMBERS_FLAG,
     Numbered,
     checkpoint_name,
@@ -81,6 +83,7 @@ ASSIGNED_BYTES: Final = 16
 """The size of the batch prefix that is rewritten when offsets are assigned."""
 JOIN_BELOW_BYTES: Final = 4096
 """If a write's buffers are smaller than this on average, joining them is cheaper than a long I/O vector."""
+_PAYLOAD: Final = attrgetter("payload")
 _REST_GUARDED: Final = BATCH_PREFIX_BYTES - ASSIGNED_BYTES
 
 Unwritten = tuple[Uncommitted, bytes, bytes | memoryview, int, int]
@@ -144,6 +147,10 @@ class ChainWriter(RangeChain, ABC):
         """Written entries above the commit index, in order."""
         self._rolled = deque(recovered.rolled)
         self._unsealed = [segment for segment in segments if segment.state != "SEALED"]
+        self._file = self._active.file()
+        """That of the active segment."""
+        self._check_at = 0
+        """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
         self._log_lsn = 0
         """The flusher's position: the bytes written, plus one for each truncation."""
         self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
@@ -194,7 +201,7 @@ class ChainWriter(RangeChain, ABC):
         Entries without records are always accepted, so that elections and rolls work on a full disk.
         """
         active = self._active
-        needed = active.end + sum(ENTRY_HEADER_BYTES + len(entry.payload) for entry in entries)
+        needed = active.end + ENTRY_HEADER_BYTES * len(entries) + sum(map(len, map(_PAYLOAD, entries)))
         if needed <= active.allocated or self._state != "OPEN":
             return True
         try:
@@ -217,24 +224,24 @@ class ChainWriter(RangeChain, ABC):
 
     def _write_entries(self, entries: Sequence[Unwritten], term: int) -> None:
         """Write entries of `term` to the active segment with one system call. Raises OSError."""
-        if not entries:
-            return
         segment = self._active
         numbering = segment.numbering
         assert numbering is not None
         index = numbering.last_index
-        start = position = sample_at = segment.end
+        start = position = segment.end
+        sample_at = numbering.sample_at if term == numbering.sampled_term else start
         claim = min(segment.durable_end, segment.committed_end)
-        salt, run_bytes = segment.salt, self.config.run_bytes
+        salt, run_bytes, remember = segment.salt, self.config.run_bytes, self._uncommitted.append
         buffers: list[Buffer] = []
         for record, head, rest, detail, timestamp in entries:
             record.index = index = index + 1
             if position >= sample_at:
                 sample_at = numbering.add(index, position, term)
-            log = record.log
+            log, size = record.log, record.size
             if log is not None:
-                size = record.size - ENTRY_HEADER_BYTES
-                body = pack_entry_body(ENTRY_MAGIC, 0, size, log.partition, term, detail, claim)
+                body = pack_entry_body(
+                    ENTRY_MAGIC, 0, size - ENTRY_HEADER_BYTES, log.partition, term, detail, claim
+                )
                 guarded = body + head + rest[:_REST_GUARDED]
                 buffers += (pack_crc(crc32c(guarded, salt ^ position)) + guarded, rest[_REST_GUARDED:])
             else:
@@ -242,15 +249,15 @@ class ChainWriter(RangeChain, ABC):
                 if detail == MEMBERS_FLAG:
                     numbering.members.append((index, head))
             record.into_index(segment, position, term, timestamp, run_bytes)
-            self._uncommitted.append(record)
-            position += record.size
+            remember(record)
+            position += size
         self._written_index = numbering.last_index = index
         segment.entries += len(entries)
         if position > segment.allocated:
             segment.reserve(position, self.config)
         if position - start < JOIN_BELOW_BYTES * len(buffers):
             buffers = [b"".join(buffers)]
-        self._log_lsn += segment.file().append(buffers, start)
+        self._log_lsn += self._file.append(buffers, start)
         segment.end = position
 
     # Writes that a slow device has moved to a thread.
@@ -258,7 +265,7 @@ class ChainWriter(RangeChain, ABC):
     @property
     def is_behind(self) -> bool:
         """Whether written entries have yet to reach the page cache. Only the active segment can have any."""
-        return self._state == "OPEN" and self._active.file().is_behind
+        return self._state == "OPEN" and self._file.is_behind
 
     def when_caught_up(self, callbacks: list[Outcome]) -> None:
         """Call back when the entries written so far are in the page cache. Requires `is_behind`."""
@@ -268,7 +275,7 @@ class ChainWriter(RangeChain, ABC):
                 self.fail(error)
             notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._refusal())
 
-        self._active.file().when_written(written)
+        self._file.when_written(written)
 
     # Rolls.
 
@@ -276,6 +283,9 @@ class ChainWriter(RangeChain, ABC):
         return make_child(
             self._disk, self.identity, self._active, roll, index, term, self.config, self._cache
         )
+
+    def _activate(self, segment: Segment) -> None:
+        self._active, self._file, self._check_at = segment, segment.file(), 0
 
     def _roll_into(self, child: Segment, roll: Roll) -> None:
         """End the active segment, whose last entry is `roll`, and continue in `child`."""
@@ -291,7 +301,7 @@ class ChainWriter(RangeChain, ABC):
         self._segments.append(child)
         self._numbered.append(child)
         self._unsealed.append(child)
-        self._active = child
+        self._activate(child)
         self._checkpointer.discard(child.end)
         self._checkpointer.follow(child)
 
@@ -353,6 +363,7 @@ class ChainWriter(RangeChain, ABC):
             self._round.cut(segment, cut_at)
             self._round_index = min(self._round_index, self._written_index)
         self._checkpointer.discard(cut_at)
+        self._check_at = 0
         self._log_lsn += 1
         return removed
 
@@ -367,7 +378,7 @@ class ChainWriter(RangeChain, ABC):
         self._segments.pop()
         self._numbered.pop()
         self._unsealed.remove(child)
-        self._active = parent
+        self._activate(parent)
         parent.change_state("WRITABLE")
         self._checkpointer.discard(0)
         self._checkpointer.follow(parent)
@@ -392,10 +403,9 @@ class ChainWriter(RangeChain, ABC):
         """Flush all files with unflushed bytes in parallel. Called by the `GroupFlusher`."""
         self._flush_began_ms = self._scheduler.monotonic_ms()
         self._round_index = self._written_index
-        self._round = FlushRound(self._flushed)
-        folder = self.directory if self._folder_is_new else None
-        self._folder_is_new = False
-        if not self._round.start(self._disk, self._unsealed, folder):
+        folder, self._folder_is_new = self.directory if self._folder_is_new else None, False
+        self._round = FlushRound(self._disk, self._unsealed, folder, self._flushed)
+        if not self._round.awaited:
             # A truncation has already flushed everything.
             self._scheduler.call_soon(self._flushed, None)
 
@@ -440,6 +450,12 @@ class ChainWriter(RangeChain, ABC):
         ) and last.state == "IDLE":
             last.capture(active, self._partitions, self._transactions_at_end())
             self._captured_index = self._written_index
+
+    def _bytes_to_checkpoint(self) -> int:
+        """Return a lower bound for how much the active segment must grow before a checkpoint is due."""
+        active, last, config = self._active, self._checkpointer, self.config
+        entries = config.checkpoint_entries - (active.entries - last.entries)
+        return min(entries * GUARDED_BYTES, config.checkpoint_bytes - (active.end - last.position))
 
     # fault point: replica.transactions-at-end
     def _transactions_at_end(self) -> checkpoint.Transactions:
@@ -540,7 +556,7 @@ class ChainWriter(RangeChain, ABC):
 
     def _flush_now(self) -> None:
         if self.is_behind:
-            self._active.file().drain()
+            self._file.drain()
         for segment in self._unsealed:
             if segment.durable_end < segment.end:
                 segment.file().flush()

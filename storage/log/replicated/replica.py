@@ -37,6 +37,7 @@ from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
+    GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
     MEMBERS_FLAG,
     NOOP_FLAG,
@@ -65,7 +66,7 @@ from storage.segment.payloads import (
     encode_transaction_entry,
 )
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import BatchHeader, assign
+from wire.records.batch import LOG_OVERHEAD, BatchHeader, pack_assigned
 
 _FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 _REST_AT: Final = BATCH_AT + ASSIGNED_BYTES
@@ -170,6 +171,7 @@ class RangeReplica(ChainWriter):
         """Apply new limits to subsequent appends and rolls."""
         self.config = config
         self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
+        self._check_at = 0
 
     # Leading and following.
 
@@ -192,7 +194,7 @@ class RangeReplica(ChainWriter):
     def resume(self) -> None:
         """Accept appends again after `hold`."""
         self.is_held = False
-        self._roll_if_due()
+        self._check_limits()
 
     def stop_leading(self) -> None:
         """Step down. Queued entries are rolled back; written ones stay until they are committed or truncated."""
@@ -262,15 +264,14 @@ class RangeReplica(ChainWriter):
             self._reserve(segment.end + queued_bytes)
         self._queued_bytes = queued_bytes
         base_offset = log.end_offset
-        last_offset = base_offset + header.last_offset_delta
-        log.end_offset = last_offset + 1
-        record = Uncommitted(log, base_offset, last_offset + 1, size, self._written_lsn, producer_id)
+        log.end_offset = end_offset = base_offset + header.last_offset_delta + 1
+        record = Uncommitted(log, base_offset, end_offset, size, self._written_lsn, producer_id)
         if producer_id >= 0:
             record.producer_before = log.producers.update(header, base_offset, self._queued_at_ms)
         if txn_seq:
             record.transaction = (producer_id, header.producer_epoch, txn_seq)
-        head, rest = assign(batch, base_offset, self.term)
-        entry = (record, head, rest, txn_seq, header.max_timestamp)
+        head = pack_assigned(base_offset, header.size_bytes - LOG_OVERHEAD, self.term)
+        entry = (record, head, memoryview(batch)[ASSIGNED_BYTES:], txn_seq, header.max_timestamp)
         if log in queue:
             queue[log].append(entry)
         else:
@@ -281,7 +282,7 @@ class RangeReplica(ChainWriter):
         elif self._is_deferred and queued_bytes > MAX_DEFERRED_BYTES:
             self._end_deferral()
         self.appended_lsn = lsn = lsn + 1
-        return Appended(base_offset, last_offset, lsn, False)
+        return Appended(base_offset, end_offset - 1, lsn, False)
 
     def _reserve(self, needed: int) -> None:
         if needed > MAX_SEGMENT_BYTES:
@@ -397,8 +398,8 @@ class RangeReplica(ChainWriter):
             self._flusher.wrote(self._log_lsn)
             if self._leader is not None and self._leader.is_alone:
                 self._flusher.linger()
-        self._capture_if_due()
-        self._roll_if_due()
+        if self._active.end >= self._check_at:
+            self._check_limits()
 
     def _submit(self, entries: list[Unwritten], flush: bool) -> bool:
         """Propose and write entries that end at `appended_lsn`. Returns False if Raft refused or the log failed."""
@@ -437,9 +438,17 @@ class RangeReplica(ChainWriter):
         for callback in callbacks:
             self._scheduler.call_soon(callback, error)
 
-    def _roll_if_due(self) -> None:
+    def _check_limits(self) -> None:
+        """Capture a checkpoint and roll if they are due, and work out when to look again."""
+        if not self._queue and self._state == "OPEN":
+            self._capture_if_due()
         segment = self._active
-        if segment.end >= self._roll_at or segment.runs >= self.config.max_index_entries:
+        # No entry is smaller than GUARDED_BYTES.
+        room = min(
+            self._roll_at - segment.end, (self.config.max_index_entries - segment.runs) * GUARDED_BYTES
+        )
+        self._check_at = segment.end + min(room, self._bytes_to_checkpoint())
+        if room <= 0 and not self._queue:
             self.roll()
 
     def retire(self) -> bool:
@@ -586,8 +595,8 @@ class RangeReplica(ChainWriter):
             self.fail(error)
             raise
         self._flusher.wrote(self._log_lsn)
-        if not self._queue:
-            self._capture_if_due()
+        if self._active.end >= self._check_at:
+            self._check_limits()
 
     def _roll_back_from(self, index: int) -> None:
         for record in self._truncate(index):
@@ -607,14 +616,21 @@ class RangeReplica(ChainWriter):
         for entry in entries:
             lsn += step
             if entry.term != term:
-                self._write_entries(unwritten, term)
+                if unwritten:
+                    self._write_entries(unwritten, term)
                 unwritten, term = [], entry.term
             payload = entry.payload
             content = decode(payload, term) if entry.kind == NORMAL else None
             if isinstance(content, Batch):
-                record = self._follow(content, lsn, now_ms)
+                header, partition = content.header, content.partition
+                log = (
+                    self._partitions[partition - self.first] if self.first <= partition <= self.last else None
+                )
+                if log is None or header.base_offset != log.end_offset:
+                    raise self._misplaced(content)
+                record = Uncommitted.of_batch(log, header, content.txn_seq, lsn, now_ms)
                 head, rest = payload[BATCH_AT:_REST_AT], content.data[ASSIGNED_BYTES:]
-                unwritten.append((record, head, rest, content.txn_seq, content.header.max_timestamp))
+                unwritten.append((record, head, rest, content.txn_seq, header.max_timestamp))
                 continue
             record = Uncommitted(None, 0, 0, control_entry_size(payload), lsn)
             if content is None:
@@ -622,27 +638,24 @@ class RangeReplica(ChainWriter):
             elif isinstance(content, Roll):
                 self._write_entries([*unwritten, (record, payload, b"", ROLL_FLAG, 0)], term)
                 unwritten = []
-                self._active.file().drain()  # The child must never have entries while its parent lacks some.
+                self._file.drain()  # The child must never have entries while its parent lacks some.
                 self._roll_into(self._make_child(content, entry.index, term), content)
             else:
                 record.closing = content
                 self._closing.uncommitted.append(content)
                 unwritten.append((record, payload, b"", TRANSACTION_FLAG, 0))
-        self._write_entries(unwritten, term)
+        if unwritten:
+            self._write_entries(unwritten, term)
         if step:
             self.appended_lsn = self._written_lsn = lsn
 
-    def _follow(self, batch: Batch, lsn: int, now_ms: int) -> Uncommitted:
-        """Apply a batch from the leader to the partition's end offset and producer state."""
-        header = batch.header
+    def _misplaced(self, batch: Batch) -> BadPayload:
         if not self.first <= batch.partition <= self.last:
-            raise BadPayload(f"a batch of partition {batch.partition} in {self.first}..{self.last}")
-        log = self._partitions[batch.partition - self.first]
-        if header.base_offset != log.end_offset:
-            raise BadPayload(
-                f"partition {batch.partition} ends at {log.end_offset}, the batch begins at {header.base_offset}"
-            )
-        return Uncommitted.of_batch(log, header, batch.txn_seq, lsn, now_ms)
+            return BadPayload(f"a batch of partition {batch.partition} in {self.first}..{self.last}")
+        end_offset, base_offset = self.partition(batch.partition).end_offset, batch.header.base_offset
+        return BadPayload(
+            f"partition {batch.partition} ends at {end_offset}, the batch begins at {base_offset}"
+        )
 
     # Committing.
 

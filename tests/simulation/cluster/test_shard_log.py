@@ -21,6 +21,7 @@ from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.node import SimNode
 from txn.store import Delete, OutcomeUnknown, Put, StoreFailed
+from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch
 
 PREFIX = "/test/"
@@ -88,7 +89,8 @@ def shard_replica(member, key=KEY):
 
 @pytest.mark.parametrize("size", [0, 1, 63, 64, 10_000, 2_000_000])
 def test_a_record_is_an_ordinary_record_batch(size):
-    encoded = shard_log.encode(7, 9, [b"a" * size, b"b"], 1234)
+    header, encoded = shard_log.encode(7, 9, [b"a" * size, b"b"], 1234)
+    assert header == parse_header(encoded)
     key = (7).to_bytes(8) + (9).to_bytes(8)
     assert encoded == build_batch([Record(key, b"a" * size + b"b", timestamp=1234)])
     assert shard_log.decode(encoded) == ((7, 9), b"a" * size + b"b")

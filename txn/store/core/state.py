@@ -67,12 +67,12 @@ class State:
         self._records: dict[str, Record] = {} if records is None else records
         self._keys = LazySortedSet(self._records)
         self._indexes = {name: SecondaryIndex(name, spec) for name, spec in schema.indexes.items()}
-        by_prefix: dict[str, list[SecondaryIndex]] = {}
+        self._head = min((len(index.prefix) for index in self._indexes.values()), default=0)
+        self._indexes_by_head: dict[str, list[SecondaryIndex]] = {}
+        """By the first `_head` characters of their prefixes, so that one lookup rules out most keys."""
         for index in self._indexes.values():
-            by_prefix.setdefault(index.prefix, []).append(index)
+            self._indexes_by_head.setdefault(index.prefix[: self._head], []).append(index)
             index.rebuild(self._records)
-        self._indexes_by_prefix = tuple(by_prefix.items())
-        self._indexed_prefixes = tuple(by_prefix)
         self._plans = 0
         self._view: FrozenView | None = None
 
@@ -158,14 +158,9 @@ class State:
                 continue
             effect = key, old, new
             effects.append(effect)
-            if not key.startswith(self._indexed_prefixes):
-                continue
-            for prefix, indexes in self._indexes_by_prefix:
-                if key.startswith(prefix):
-                    for index in indexes:
-                        change = index.plan(effect, self._plans)
-                        if change is not None:
-                            index_changes.append(change)
+            for index in self._indexes_by_head.get(key[: self._head], ()):
+                if key.startswith(index.prefix) and (change := index.plan(effect, self._plans)) is not None:
+                    index_changes.append(change)  # noqa: PERF401
         return Batch(lsn, next_sequence, effects, index_changes, assigned)
 
     def commit(self, batch: Batch) -> None:

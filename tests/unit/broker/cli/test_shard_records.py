@@ -26,7 +26,7 @@ HISTORY = [
 def read(history, start=0):
     replica = Chain(0, tail=0).replica
     for offset, (log_start, puts, deletes) in enumerate(history):
-        batch = shard_log.encode(log_start, 0, [msgpack.packb([1, puts, deletes])], 0)
+        _, batch = shard_log.encode(log_start, 0, [msgpack.packb([1, puts, deletes])], 0)
         replica.write(
             None, [Entry(TERM, offset + 1, NORMAL, encode_batch(0, 0, *assign(batch, offset, TERM)))]
         )

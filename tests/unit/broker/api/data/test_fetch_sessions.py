@@ -270,7 +270,7 @@ def test_closing_a_session_ends_its_waiting_fetch_and_removes_its_waiters(scene)
     closer = scene.connect()
     scene.during_a_fetch(lambda: closer.fetch(session_id=scene.consumer.id, session_epoch=-1))
     assert scene.consumer.error() is NOT_FOUND
-    assert not any(partition._waiters for partition in scene.node.topics.get("t").partitions)
+    assert not any(partition.waiters for partition in scene.node.topics.get("t").partitions)
 
 
 def test_a_later_fetch_supersedes_one_that_waits(scene):
