@@ -133,7 +133,6 @@ class Leadership:
     def _has_committed_in_term(self) -> bool:
         return self._log.term_at(self._raft.commit) == self._raft.term
 
-    # fault point: raft.leader-is-alone
     def is_alone(self) -> bool:
         """Whether this node is the only member, for good: it has committed that configuration, and in its own term."""
         return not self.progress and not self._change_is_pending() and self._has_committed_in_term()

@@ -1,0 +1,123 @@
+"""A range shrinks to one member and grows to three again and again, under load, power cuts and partitions.
+
+A leader that is alone bypasses the outputs that `Checker` watches. These runs therefore judge what clients see:
+acknowledged batches stay at their offsets, readable bytes never change, and all replicas end with the same log.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from unittest.mock import Mock, patch
+
+import pytest
+
+from raftish.core.membership import Change, ChangeRefused, Step
+from raftish.core.raft import NotLeader, NotNow, Raft
+from raftish.host.group import GroupFailed
+from tests.simulation.raft.checker import Checker
+from tests.simulation.raft.range_world import World
+from tests.support.campaigns import campaign_size
+
+SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 20, soak=80)
+
+
+class ResizingWorld(World):
+    def __init__(self, seed):
+        super().__init__(seed)
+        self.checker = Mock(spec=Checker)
+        self.shrinks = True
+        self.counts |= {"grown": 0, "written alone": 0, "crashed alone": 0}
+        self._resize()
+
+    def _watch(self, node, raft):
+        extend = raft.log.extend
+
+        def counted(count):
+            self.counts["written alone"] += count
+            extend(count)
+
+        raft.log.extend = counted
+
+    def _recovered(self, node, replica, hard_state):
+        pass
+
+    def _change(self, node):
+        pass
+
+    def _fault(self):
+        # A change needs a leader that lasts, so faults come later than in `World`.
+        self.later(self.rng.random() * 500, super()._fault)
+
+    def _deliver(self, node, message):
+        node.host.received(node.range.group.number, message)
+
+    def power_cut(self, node, keep="random"):
+        self.counts["crashed alone"] += node.awake and node.raft.is_alone
+        super().power_cut(node, keep)
+
+    def _resize(self):
+        self.later(self.rng.random() * 12, self._resize)
+        for node in self.leaders():
+            if node.clock.paused_until <= self.now and (change := self._next_change(node)):
+                was_alone = node.raft.is_alone
+                with suppress(NotLeader, NotNow, ChangeRefused, GroupFailed):
+                    node.range.group.change_members(change, lambda error: None)
+                    self.counts["grown"] += was_alone
+
+    def _next_change(self, node):
+        members = node.raft.membership
+        others = [name for name in members if name != node.name]
+        absent = [name for name in self.nodes if name not in members]
+        if not self.faulty or (not others and self.rng.random() < 0.25):
+            self.shrinks = False
+        elif len(members.voters) > 1 and self.rng.random() < 0.5:
+            self.shrinks = True
+        if self.shrinks:
+            return Change(Step.REMOVE, self.rng.choice(others)) if others else None
+        if members.learners:
+            return Change(Step.PROMOTE, min(members.learners))
+        return Change(Step.ADD_LEARNER, self.rng.choice(absent)) if absent else None
+
+    def is_whole(self):
+        return super().is_whole() and len(self.leaders()[0].raft.membership.voters) == len(self.nodes)
+
+    def check_at_rest(self):
+        for node in self.nodes.values():
+            entries = node.device.entries = []
+            while len(entries) < node.replica.last_index:
+                found = node.replica.entries(len(entries) + 1, node.replica.last_index, 500)
+                entries += [(one.term, one.index, one.kind, bytes(one.payload)) for one in found]
+        super().check_at_rest()
+
+
+def test_nothing_acknowledged_is_lost_while_a_group_shrinks_to_one_and_grows() -> None:
+    counts: dict[str, int] = {}
+    for seed in range(SEEDS):
+        world = ResizingWorld(seed)
+        try:
+            world.live_through(1200)
+        except BaseException as error:
+            raise AssertionError(f"seed {seed}: {error}") from error
+        for name, count in world.counts.items():
+            counts[name] = counts.get(name, 0) + count
+    print(counts)
+    assert counts["grown"] > 2 * SEEDS
+    assert counts["written alone"] > 20 * SEEDS
+    assert counts["crashed alone"] > SEEDS // 4
+
+
+def test_a_leader_that_stays_alone_after_growing_is_found() -> None:
+    change_members = Raft.change_members
+
+    def stays_alone(self, change, now_ms):
+        was_alone = self.is_alone
+        proposed = change_members(self, change, now_ms)
+        self.is_alone = was_alone
+        return proposed
+
+    def search():
+        for seed in range(SEEDS):
+            ResizingWorld(seed).live_through(1200)
+
+    with patch.object(Raft, "change_members", stays_alone), pytest.raises(AssertionError):
+        search()
