@@ -141,13 +141,13 @@ def while_reports_are_lost(ms=12_000):
     )
     with mock.patch.object(Loads, "apply", return_value=True), mock.patch.object(loads, "POLICY", quiet):
         write_for(cluster, writers, ms)
-    return cluster, writers
+        return cluster, writers, actions(cluster)
 
 
 def test_range_without_load_reports_is_not_treated_as_idle():
-    cluster, writers = while_reports_are_lost()
+    cluster, writers, advised = while_reports_are_lost()
     assert len(spans(cluster, "t")) == 4
-    assert actions(cluster) == [("none", 0, 5)]
+    assert advised == [("none", 0, 5)]
     cluster.advance(45_000)
     assert len(spans(cluster, "t")) == 3
     check(cluster, writers)
@@ -160,7 +160,7 @@ def test_planted_treatment_of_missing_reports_as_idle_is_detected():
         return of(self, group, leader) or (Load(), 0)
 
     with mock.patch.object(Loads, "of", mutant):
-        cluster, _ = while_reports_are_lost()
+        cluster, _, _ = while_reports_are_lost()
         assert len(spans(cluster, "t")) == 3
 
 
