@@ -29,7 +29,6 @@ from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.tasks import Signal
 from storage.io.clock import Paced
-from storage.segment.segment_file import Segment
 from txn import keys
 from txn.store import ABSENT, Delete, MetaStore, MetaStoreError, Op, Put
 from wire.errors import ErrorCode, KafkaError
@@ -122,16 +121,6 @@ class SplitMergeController:
     def merge_under_way(self) -> str:
         """Return the name of a topic that is being merged, or an empty string."""
         return next((topic for topic, _ in self._merging.under_way()), "")
-
-    def segments(self, topic: ReplicatedTopic) -> dict[int, tuple[Segment, tuple[int, ...]]]:
-        """Return the topic's segments on this node by id, each with the ids of its parent segments."""
-        found: dict[int, tuple[Segment, tuple[int, ...]]] = {}
-        for group, _ in topic.groups:
-            log = self._topics.replica_of(group)
-            for one in log.segments if log is not None else ():
-                assert log is not None
-                found[one.segment_id] = one, log.parents_of(one)
-        return found
 
     def _ranges(self, topic: ReplicatedTopic) -> Parents:
         """Return the topic's current ranges in partition order, including uncommitted changes to their records."""

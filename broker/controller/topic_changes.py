@@ -21,6 +21,7 @@ from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer
+from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.core.id_blocks import IdBlocks
 from txn.participant.partition import Partition
@@ -95,6 +96,9 @@ class ControllerTopics:
 
     def partition(self, topic: ReplicatedTopic | None, index: int) -> Partition:
         return self._topics.partition(topic, index)
+
+    def replica_of(self, group: int) -> RangeReplica | None:
+        return self._topics.replica_of(group)
 
     # Creating.
 

@@ -29,6 +29,7 @@ from storage.io.clock import Paced, Scheduler
 log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 200
+RETIRE_MS: Final = 10
 RESEND_PASSES: Final = 5
 
 
@@ -68,16 +69,21 @@ class ReplicaReassigner:
         self._due: set[int] = set()
         """The groups that may need work. All others cost nothing."""
         self._passes_due = Paced(scheduler, RECONCILE_MS, self.reconcile)
+        self._retirements = Paced(scheduler, RETIRE_MS, self.reconcile)
         rpc.on(MembershipQuery, self._on_membership_query)
         rpc.on(NotAMember, self._on_not_a_member)
 
     def close(self) -> None:
         self._passes_due.close()
+        self._retirements.close()
 
     def touch(self, group: int) -> None:
         """Reconcile `group` again, because its record, its leader or its local replica has changed."""
         self._due.add(group)
         self._passes_due.wake()
+        hosted = self._replica_manager.hosted.get(group)
+        if hosted is not None and hosted.record.becomes and not hosted.record.retired:
+            self._retirements.wake()  # A client waits for the split or merge.
 
     def reconcile(self) -> None:
         self._passes += 1

@@ -64,13 +64,45 @@ def _describe(node: Controller, topic: ReplicatedTopic) -> messages.Response:
     layouts = node.layouts
     return messages.Response(
         ranges=layouts.spans(topic),
-        segments=tuple(
-            msgspec.structs.replace(_segment(one, _undecided_in(topic, one)), parents=parents)
-            for _, (one, parents) in sorted(layouts.segments(topic).items())
-        ),
+        segments=_segments(node, topic),
         advice=_advice(node.balancer.advice(topic)),
         progress=tuple(layouts.progress(topic)),
     )
+
+
+def _segments(node: Controller, topic: ReplicatedTopic) -> tuple[messages.Segment, ...]:
+    """Describe each segment once. Ranges that inherited the same segment each know only their own part of it."""
+    found: dict[int, messages.Segment] = {}
+    for group, _ in topic.groups:
+        log = node.topics.replica_of(group)
+        if log is None:
+            continue
+        segments = log.segments
+        for at, one in enumerate(segments):
+            parents = log.parents_of(one) or _predecessors(one, segments[:at])
+            records = sum(
+                index.end_offset - index.start_offset
+                for partition, index in one.indexes.items()
+                if log.first <= partition <= log.last
+            )
+            known = found.get(one.segment_id) or _segment(one, _undecided_in(topic, one))
+            found[one.segment_id] = msgspec.structs.replace(
+                known, parents=tuple(sorted({*known.parents, *parents})), records=known.records + records
+            )
+    return tuple(found[segment_id] for segment_id in sorted(found))
+
+
+def _predecessors(segment: Segment, earlier: Sequence[Segment]) -> list[int]:
+    """Find the parents of an inherited segment that began its range. Its header does not name them."""
+    partitions = set(range(segment.header.first, segment.header.last + 1))
+    parents = []
+    for one in reversed(earlier):
+        if not partitions:
+            break
+        if shared := partitions.intersection(range(one.header.first, one.header.last + 1)):
+            parents.append(one.segment_id)
+            partitions -= shared
+    return parents
 
 
 def _undecided_in(topic: ReplicatedTopic, segment: Segment) -> int:
@@ -103,11 +135,11 @@ def _segment(segment: Segment, open_transactions: int) -> messages.Segment:
         first=header.first,
         last=header.last,
         state="SEALED" if segment.state == "SEALED" else "ACTIVE",
-        parents=header.parents,
+        parents=(),
         created_ms=header.created_ms,
         term=header.term,
         size_bytes=segment.file_size if segment.state == "SEALED" else segment.end,
-        records=sum(index.end_offset - index.start_offset for index in segment.indexes.values()),
+        records=0,
         open=open_transactions,
     )
 

@@ -86,8 +86,15 @@ def read_ends(address: str, partitions: list[Partition], *, settle_s: float) -> 
 
     def offsets(spec: OffsetSpec, isolation: IsolationLevel) -> dict[Partition, int]:
         asked = {TopicPartition(topic, partition): spec for topic, partition in partitions}
-        answers = admin.list_offsets(asked, isolation_level=isolation, request_timeout=CALL_TIMEOUT_S)
-        return {(p.topic, p.partition): answer.result().offset for p, answer in answers.items()}
+        give_up = time.monotonic() + CALL_TIMEOUT_S
+        while True:
+            answers = admin.list_offsets(asked, isolation_level=isolation, request_timeout=CALL_TIMEOUT_S)
+            try:
+                return {(p.topic, p.partition): answer.result().offset for p, answer in answers.items()}
+            except KafkaException as error:
+                # A split or merge raises the leader epoch, and the admin client does not retry by itself.
+                if error.args[0].code() != KafkaError.FENCED_LEADER_EPOCH or time.monotonic() > give_up:
+                    raise
 
     deadline = time.monotonic() + settle_s
     while True:
