@@ -10,6 +10,7 @@ from broker.metadata import succession
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, GivenUp, Transactor, all_seen
+from tests.simulation.cluster.mutants.reshape_mutants import succeeds_parents_that_have_not_ended
 from tests.support.fault_points import fault_point
 
 VALUE = b"written before the loss"
@@ -56,4 +57,10 @@ def test_loss_in_the_other_parent_of_a_merge_does_not():
 
 def test_planted_successor_that_forgets_its_ancestors_losses_is_detected():
     with patch.object(succession, "loss_terms", lambda record, own: ((record.first, record.last, own),)):
+        assert commits(1, SPLIT)
+
+
+def test_planted_succession_before_the_parent_has_ended_is_detected():
+    """The parent's loss term is final only once its last entry is committed."""
+    with succeeds_parents_that_have_not_ended():
         assert commits(1, SPLIT)

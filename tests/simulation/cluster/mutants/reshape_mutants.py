@@ -109,7 +109,6 @@ def lists_ancestors_out_of_order():
 MUTANTS = {
     parent_accepts_writes_after_its_end: (0, 30),
     begins_from_parents_that_have_not_ended: (1, 30),
-    succeeds_parents_that_have_not_ended: (1, 30),
     commit_skips_a_successor: (0, 40),
     forgets_outcomes_of_inherited_segments: (0, 40),
     inherits_no_unresolved_transactions: (1, 40),
