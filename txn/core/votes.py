@@ -102,6 +102,7 @@ class Votes:
             if voters and LOST not in voters and not self._unheard(ballot, joined, voters):
                 self._complete(ballot, joined.id)
 
+    # fault point: votes.waive
     def _waive(self, ballot: _Ballot, joined: Scope) -> None:
         """Decide without a range whose topic was deleted.
 

@@ -114,6 +114,7 @@ def _resumed(node: DataContext, state: ProduceState) -> None:
     state.now_ms = node.scheduler.now_ms()
 
 
+# fault point: produce.append
 def _append(
     node: DataContext,
     state: ProduceState,

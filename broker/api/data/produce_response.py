@@ -83,6 +83,7 @@ def finish(node: DataContext, state: ProduceState) -> None:
     _wait(node, state, acks)
 
 
+# fault point: produce.wait
 def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
     state.waiting = 1
     for log, lsn in state.paused_at:

@@ -1,10 +1,10 @@
-"""Run the model checker on the given scenarios, exhaustively unless --states sets a limit."""
+"""Run the model checker on the given scenarios, or on all. See docs/internals/model-checking.md."""
 
 from __future__ import annotations
 
 import argparse
-import logging
 import sys
+from dataclasses import replace
 
 from tests.simulation.model.explore import explore
 from tests.simulation.model.scenarios import SCENARIOS
@@ -13,20 +13,22 @@ from tests.simulation.model.scenarios import SCENARIOS
 def main() -> int:
     parser = argparse.ArgumentParser(prog="./run model", description=__doc__)
     parser.add_argument("scenarios", nargs="*", metavar="SCENARIO", help=f"of {', '.join(SCENARIOS)}")
-    parser.add_argument("--states", type=int, default=1 << 60)
-    parser.add_argument("--finish-every", type=int, default=4, help="which states are run to completion")
+    parser.add_argument(
+        "--more-faults", type=int, default=0, metavar="N", help="raise each scenario's bound by N"
+    )
+    parser.add_argument(
+        "--states", type=int, default=1 << 60, help="give a scenario up after this many states"
+    )
     chosen = parser.parse_args()
-    logging.disable(logging.CRITICAL)
+    if unknown := set(chosen.scenarios) - set(SCENARIOS):
+        parser.error(f"unknown scenarios: {', '.join(sorted(unknown))}")
     failed = 0
     for name in chosen.scenarios or SCENARIOS:
-        result = explore(SCENARIOS[name], max_states=chosen.states, finish_every=chosen.finish_every)
-        print(
-            f"{name}: {result.states} states, {result.steps} steps, {result.ends} run to their end, "
-            f"{'all within the bounds' if result.whole else 'not all'}, {result.seconds:.0f} s",
-            flush=True,
-        )
-        if result.found is not None:
-            print(result.found)
+        scenario = replace(SCENARIOS[name], faults=SCENARIOS[name].faults + chosen.more_faults)
+        explored = explore(scenario, max_states=chosen.states)
+        print(f"{name}, up to {scenario.faults} faults: {explored}", flush=True)
+        if explored.found is not None:
+            print(explored.found)
             failed = 1
     return failed
 

@@ -1,110 +1,130 @@
-"""Exhaustive search over the states of a scenario. A state is restored by replaying the actions that led to it.
+"""Visits every state of a scenario once, in the order of the number of faults that it takes to reach it.
 
-`tests.simulation.model.canonical` defines which states, and which crashes, are equal. Each is visited once.
+From each state it also runs a continuation without faults, which must resolve every transaction.
 """
 
 from __future__ import annotations
 
+import gc
 import time
-from collections import deque
-from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.simulation.model import canonical
-from tests.simulation.model.world import Action, Broken, World
+from tests.simulation.model.oracle import Violation
+from tests.simulation.model.world import Action, Scenario, State, World
+
+MAX_CONTINUATION = 500
+"""Actions. A continuation that takes more is repeating itself."""
 
 
 @dataclass(frozen=True, slots=True)
 class Found:
-    """A violation, and the sequence of actions that led to it."""
+    """A violation, or an exception of the product, and the actions that led to it."""
 
-    error: BaseException
-    actions: tuple[Action, ...]
+    error: Exception
+    faults: int
+    trace: list[str]
 
     def __str__(self) -> str:
-        steps = "\n".join(f"  {number}. {' '.join(action)}" for number, action in enumerate(self.actions, 1))
-        return f"{type(self.error).__name__}: {self.error}\n{steps}"
+        steps = "\n".join(f"  {number}. {step}" for number, step in enumerate(self.trace, 1))
+        return f"{type(self.error).__name__} after {self.faults} faults: {self.error}\n{steps}"
 
 
-@dataclass(slots=True)
+@dataclass(frozen=True, slots=True)
 class Explored:
-    """The result of a search. `whole` is true if it visited every state within the bounds."""
+    states: int
+    continuation_states: int
+    process_states: int
+    """The states of single processes, which the product's code computed."""
+    is_exhausted: bool
+    found: Found | None
+    seconds: float
 
-    states: int = 0
-    steps: int = 0
-    replays: int = 0
-    ends: int = 0
-    whole: bool = False
-    found: Found | None = None
-    seconds: float = 0.0
+    def __str__(self) -> str:
+        return (
+            f"{self.states:,} states, {'exhausted' if self.is_exhausted else 'NOT exhausted'}; "
+            f"{self.continuation_states:,} in continuations, {self.process_states:,} of processes; {self.seconds:.1f} s"
+        )
 
 
-def explore(
-    make: Callable[[], World],
-    *,
-    max_states: int = 1 << 60,
-    finish_every: int = 1,
-    breadth_first: bool = False,
-) -> Explored:
-    """Search from the state `make()` until the first violation, or for at most `max_states` states.
-
-    Args:
-        finish_every: Call `World.finish` on every n-th state, as well as on each state without actions.
-        breadth_first: Find the shortest path to a violation. Depth-first search needs fewer replays.
-    """
-    result = Explored()
+def explore(scenario: Scenario, *, max_states: int = 1 << 60) -> Explored:
+    """Search until the first violation, or until more than `max_states` states are known."""
     began = time.process_time()
-    seen: set[int] = set()
-    todo: deque[tuple[Action, ...]] = deque([()])
-    while todo and result.states < max_states:
-        path = todo.popleft() if breadth_first else todo.pop()
-        try:
-            world = _replay(make, path)
-            result.replays += 1
-            while True:
-                key = canonical.key(world)
-                if key in seen:
-                    break
-                seen.add(key)
-                result.states += 1
-                actions: list[Action] = []
-                for action in world.actions():
-                    if action[0] == "crash":
-                        key = canonical.crash_key(world, action[1])
-                        if key in seen:
-                            continue
-                        seen.add(key)
-                    actions.append(action)
-                if not actions or result.states % finish_every == 0:
-                    result.ends += 1
-                    if not actions:
-                        world.finish()
-                        break
-                    _replay(make, path).finish()
-                if breadth_first:
-                    todo += [(*path, action) for action in actions]
-                    break
-                todo += [(*path, action) for action in reversed(actions[1:])]
-                path = (*path, actions[0])
-                world.act(actions[0])
-                world.check()
-                result.steps += 1
-        except Exception as error:  # noqa: BLE001 whatever it is, it was found
-            result.found = Found(error, path)
-            break
-    result.whole = not todo and result.found is None
-    result.seconds = time.process_time() - began
-    return result
+    search = _Search(World(scenario))
+    found, is_exhausted = None, False
+    gc.disable()  # It would take half of the time, scanning states that stay alive.
+    try:
+        is_exhausted = search.run(max_states)
+    except Exception as error:  # noqa: BLE001 - an exception of the product is a finding too
+        found = Found(error, search.faults, search.trace())
+    finally:
+        gc.enable()
+    seconds = time.process_time() - began
+    return Explored(
+        len(search.origins), len(search.finishing), len(search.world.machines), is_exhausted, found, seconds
+    )
 
 
-def _replay(make: Callable[[], World], path: tuple[Action, ...]) -> World:
-    world = make()
-    for action in path:
-        world.act(action)
-        world.check()
-    return world
+class _Search:
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.faults = 0
+        self.origins: dict[State, tuple[State, Action] | None] = {}
+        self.finishing: set[State] = set()
+        """The states from which the continuation is known to resolve everything."""
+        self._last: tuple[State, Action] | None = None
+        self._continued: dict[State, Action | None] | None = None
 
+    def run(self, max_states: int) -> bool:
+        world = self.world
+        layer = [world.initial()]
+        self.origins[layer[0]] = None
+        while True:
+            for state in layer:  # It grows meanwhile.
+                for action in world.actions(state):
+                    self._visit(state, action, layer)
+                if len(self.origins) > max_states:
+                    return False
+            if self.faults == world.scenario.faults:
+                return True
+            self.faults += 1
+            earlier, layer = layer, []
+            for state in earlier:
+                self._last = self.origins[state]
+                for action in world.faults(state):
+                    self._visit(state, action, layer)
 
-def is_broken(error: BaseException) -> bool:
-    """Return whether the error is an invariant violation rather than an unexpected exception."""
-    return isinstance(error, Broken)
+    def _visit(self, state: State, action: Action, layer: list[State]) -> None:
+        self._last = origin = state, action
+        reached = self.world.act(state, action)
+        if reached not in self.origins:
+            self.origins[reached] = origin
+            self.world.check(reached)
+            self._finish(self.world.continuation(reached))
+            layer.append(reached)
+
+    def _finish(self, state: State) -> None:
+        world, finishing = self.world, self.finishing
+        path = self._continued = {}
+        while state not in finishing:
+            if state in path or len(path) > MAX_CONTINUATION:
+                raise Violation("T9: without further faults, the same steps repeat for ever")
+            world.check(state)
+            action = path[state] = world.default_action(state)
+            if action is None:
+                world.check_finished(state)
+                break
+            state = world.act(state, action)
+        finishing.update(path)
+        self._continued = None
+
+    def trace(self) -> list[str]:
+        lines, step = [], self._last
+        while step is not None:
+            lines.append(self.world.describe(*step))
+            step = self.origins[step[0]]
+        lines.reverse()
+        if self._continued is not None:
+            lines.append("all messages in the network are lost, and no further fault happens")
+            steps = [step for step in self._continued.items() if step[1] is not None]
+            lines += [self.world.describe(*step) for step in steps[:60]]
+        return lines

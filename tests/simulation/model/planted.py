@@ -1,199 +1,162 @@
-"""One-line faults planted in the product code. The model checker must detect each of them."""
+"""Faults planted in the product's code, each with a scenario in which the model checker must find it."""
 
 from __future__ import annotations
 
-import contextlib
-import inspect
-import sys
-import textwrap
-from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Any
+from unittest.mock import patch
 
-from storage.log.range_log import RangeLog
-from storage.recovery.range_recovery import Recovery
+from broker.metadata import succession
+from storage.log.transactions import RangeTransactions
+from storage.segment.producers import ProducerStates
+from tests.simulation.cluster.mutants import offset_mutants, reshape_mutants, two_phase_mutants, txn_mutants
+from tests.simulation.detection import Mutant
+from tests.support.fault_points import fault_point
+from txn.core import votes
+from txn.core.identities import Identities
+from txn.keys import shard_of_seq
+from txn.messages import Resolved, Vote
+from txn.multi_producer.state import MultiProducerTransaction
 
-from storage.log.flush_round import FlushRound
-from txn.coordinator import end_txn, recovery, resolution
-from txn.core import commit_protocol
-from txn.multi_producer import transactions
-from txn.store import recovery as store_recovery
+
+def votes_when_replicated():
+    """A range votes when its Prepare entry is replicated, without waiting for the flush."""
+    prepare = fault_point("participant.prepare").function
+
+    def mutant(self, request, reply):
+        prepare(self, request, reply)
+        key, joined = request.key, request.joined
+        vote = Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, self._log.loss_term())
+        self._log.replica.when_replicated(lambda _: reply(vote))
+
+    return patch.object(*fault_point("participant.prepare"), mutant)
+
+
+def counts_every_vote_as_yes():
+    return patch.object(votes, "may_have_lost", lambda term, loss_term: False)
+
+
+def acknowledges_writes_from_memory():
+    wait = fault_point("produce.wait").function
+
+    def mutant(node, state, acks):
+        state.transactional.clear()
+        wait(node, state, acks)
+
+    return patch.object(*fault_point("produce.wait"), mutant)
+
+
+def answers_without_confirming_the_leadership():
+    return patch.object(
+        *fault_point("shard.confirm-leadership"), lambda self, lsn, barriers, done: done(None)
+    )
+
+
+def confirms_outcomes_when_replicated():
+    """The shard deletes a transaction's record although a range may still lose its Outcomes entry."""
+    write_outcomes = fault_point("participant.write-outcomes").function
+
+    def mutant(self):
+        answers = [
+            (reply, Resolved(one.shard, self.scope.id, one.committed)) for one, reply in self._resolves
+        ]
+        write_outcomes(self)
+        self._log.replica.when_replicated(lambda _: [reply(resolved) for reply, resolved in answers])
+
+    return patch.object(*fault_point("participant.write-outcomes"), mutant)
+
+
+def appends_retried_batches():
+    return patch.object(ProducerStates, "check", lambda self, header, now_ms, require_known_producer: None)
+
+
+def children_inherit_no_loss_term():
+    return patch.object(succession, "loss_terms", lambda record, own: ((record.first, record.last, own),))
+
+
+def snapshots_omit_prepare_entries():
+    restore = fault_point("range-transactions.restore").function
+
+    def mutant(self, snapshots):
+        with patch.object(*fault_point("range-transactions.prepare"), lambda self, entry, term: None):
+            restore(self, snapshots)
+
+    return patch.object(*fault_point("range-transactions.restore"), mutant)
+
+
+def snapshots_omit_unresolved_transactions():
+    return patch.object(RangeTransactions, "snapshot", lambda self: b"")
+
+
+def does_not_record_a_waiver():
+    return patch.object(
+        *fault_point("votes.waive"), lambda self, ballot, joined: self._complete(ballot, joined.id)
+    )
+
+
+def does_not_fence_the_previous_producer():
+    bump = Identities.bump
+    return patch.object(
+        Identities, "bump", lambda self, held, by=1, previous=None: bump(self, held, 0, previous=previous)
+    )
+
+
+def is_never_durable():
+    configure = fault_point("coordinator.configure-id").function
+
+    def mutant(self, held, request):
+        configure(self, held, request)
+        held.durable = False
+
+    return patch.object(*fault_point("coordinator.configure-id"), mutant)
+
+
+def recovers_every_member_as_chosen():
+    return patch.object(MultiProducerTransaction, "is_winner", lambda self, transaction: True)
 
 
 @dataclass(frozen=True, slots=True)
 class Planted:
-    """Replaces `old` with `new` in the source of `owner.name`. `scenario` must detect the change."""
-
     what: str
+    planted: Mutant
     scenario: str
-    owner: Any
-    name: str
-    old: str
-    new: str
-
-    @contextlib.contextmanager
-    def planted(self) -> Iterator[None]:
-        real = inspect.getattr_static(self.owner, self.name)
-        function = real.__func__ if isinstance(real, staticmethod) else real
-        source = textwrap.dedent(inspect.getsource(function))
-        source = source.removeprefix("@staticmethod\n")
-        assert source.count(self.old) == 1, f"{self.what}: the text to replace must occur exactly once"
-        made: dict[str, Any] = {}
-        code = "from __future__ import annotations\n" + source.replace(self.old, self.new)
-        exec(compile(code, f"<{self.what}>", "exec"), vars(sys.modules[function.__module__]), made)
-        changed = made[function.__name__]
-        setattr(self.owner, self.name, staticmethod(changed) if isinstance(real, staticmethod) else changed)
-        try:
-            yield
-        finally:
-            setattr(self.owner, self.name, real)
+    label: str
+    """The invariant that the model checker must report."""
 
 
-PREPARE = "parallel-prepare"
 PLANTED = [
+    # The weakened variants of the protocol's design.
+    Planted("vote-when-written", votes_when_replicated, "commit-v2", "T1"),
+    Planted("no-loss-check", counts_every_vote_as_yes, "two-failures-v2", "T1"),
+    Planted("shard-ignores-loss", txn_mutants.ignores_the_loss_of_metadata, "join-again-v2", "T1"),
+    Planted("ack-before-majority", acknowledges_writes_from_memory, "join-again-v2", "T1"),
+    Planted("join-from-memory", txn_mutants.verifies_writes_before_replication, "join-again-v2", "T1"),
+    Planted("repeat-from-memory", answers_without_confirming_the_leadership, "deposed-v1", "T1"),
     Planted(
-        "a commit does not wait for its data",
-        PREPARE,
-        commit_protocol.LocalRanges,
-        "when_writes_durable",
-        "    waiting = len(transaction.lsns)\n",
-        "    transaction.lsns.clear()\n    waiting = 0\n",
+        "abort-without-close", txn_mutants.answers_an_abort_before_the_participants_have_it, "abort-v1", "T1"
     ),
+    Planted("unknown-from-memory", txn_mutants.answers_queries_without_a_barrier, "read-deposed-v2", "T4"),
+    Planted("join-survives-loss", txn_mutants.joins_again_after_a_loss, "join-again-v2", "T1"),
+    Planted("early-gc", confirms_outcomes_when_replicated, "two-failures-v2", "T4"),
+    # At least one for each further subject.
+    Planted("retried-batch", appends_retried_batches, "sequences-v2", "T1"),
+    Planted("skipped-successor", reshape_mutants.commit_skips_a_successor, "split-v2", "T1"),
+    Planted("uninherited-loss", children_inherit_no_loss_term, "merge-loss-v2", "T1"),
+    Planted("trimmed-prepare", snapshots_omit_prepare_entries, "two-failures-v2", "T1"),
+    Planted("trimmed-transaction", snapshots_omit_unresolved_transactions, "abort-v2", "T1"),
+    Planted("unrecorded-waiver", does_not_record_a_waiver, "deleted-topic-v2", "T1"),
+    Planted("lost-offsets", offset_mutants.hides_its_loss, "offsets-v2", "T1"),
+    Planted("unfenced-zombie", does_not_fence_the_previous_producer, "zombie-v1", "T1"),
+    Planted("excluded-member-commits", recovers_every_member_as_chosen, "excluded-member-v1", "T1"),
+    Planted("abort-on-failover", txn_mutants.failover_aborts_open_transactions, "join-again-v1", "C1"),
     Planted(
-        "a commit does not wait for its header",
-        PREPARE,
-        commit_protocol.CommitProtocol,
-        "_prepare_closed",
-        "self._store.when_durable(lsn, store_durable)",
-        "self._store.when_written(store_durable)",
+        "abort-while-preparing", txn_mutants.failover_aborts_preparing_transactions, "two-failures-v1", "C1"
     ),
+    Planted("read-without-query", txn_mutants.reads_without_asking_the_coordinator, "read-v2", "C6"),
+    Planted("inherited-commit-undecided", txn_mutants.takes_inherited_commits_for_undecided, "read-v2", "C6"),
+    Planted("offsets-without-query", offset_mutants.never_asks_for_outcomes, "read-offsets-v2", "C6"),
+    Planted("not-durable", is_never_durable, "durable-v1", "D2"),
     Planted(
-        "a failed data flush is ignored",
-        PREPARE,
-        commit_protocol.LocalRanges,
-        "when_writes_durable",
-        "failure = failure or error",
-        "failure = None",
+        "kept-transaction-aborted", two_phase_mutants.failover_aborts_kept_transactions, "two-phase-v2", "C1"
     ),
-    Planted(
-        "a refused commit does not update the record of the transactional id",
-        PREPARE,
-        commit_protocol.CommitProtocol,
-        "_refused",
-        "self._record_abort(transaction, refused_ops(), recorded)",
-        "self._record_abort(transaction, (), recorded)",
-    ),
-    Planted(
-        "a retried EndTxn succeeds although the flush of its record failed",
-        PREPARE,
-        end_txn.EndTxnHandler,
-        "end",
-        "self._ids.answer_retry(held, reply)",
-        "reply(Identity(held.producer_id, held.epoch))",
-    ),
-    Planted(
-        "recovery treats every prepared transaction as complete",
-        PREPARE,
-        recovery.TransactionRecovery,
-        "_has_all_writes",
-        "return False",
-        "return True",
-    ),
-    Planted(
-        "recovery does not record an abort for the transactional id",
-        PREPARE,
-        recovery.TransactionRecovery,
-        "_record_abort",
-        "held.commit_refused()",
-        "pass",
-    ),
-    Planted(
-        "the high watermark moves with the write",
-        PREPARE,
-        RangeLog,
-        "_write_out",
-        "self._written_ends.update(framed.ends)",
-        "self._written_ends.update(framed.ends); "
-        "[setattr(log, 'high_watermark', end) for log, end in framed.ends.items()]",
-    ),
-    Planted(
-        "recovery does not rewrite a range log after a failed flush",
-        PREPARE,
-        Recovery,
-        "_rewrite",
-        "for at in range(start, end, REWRITE_BYTES):",
-        "for at in ():",
-    ),
-    Planted(
-        "recovery does not rewrite the metadata log after a failed flush",
-        PREPARE,
-        store_recovery,
-        "_rewrite",
-        "for at in range(start, end, READ_BYTES):",
-        "for at in ():",
-    ),
-    Planted(
-        "aborted records are not filtered",
-        "two-at-once",
-        commit_protocol.LocalRanges,
-        "decided",
-        "partition.transactions.add_aborted(transaction.producer_id, first, last)",
-        "pass",
-    ),
-    Planted(
-        "recovery forgets the ranges that it aborted",
-        "two-at-once",
-        recovery.TransactionRecovery,
-        "_finish",
-        "partition.transactions.add_aborted(transaction.producer_id, first, last)",
-        "pass",
-    ),
-    Planted(
-        "resolution covers offsets that are not durable",
-        "settlement-passes",
-        resolution.Resolution,
-        "run",
-        "partition.last_stable_offset",
-        "partition.end_offset",
-    ),
-    Planted(
-        "resolution forgets the aborted ranges",
-        "settlement",
-        resolution.Resolution,
-        "run",
-        "ops = aborted + moved + collected",
-        "ops = moved + collected",
-    ),
-    Planted(
-        "a multi-producer commit does not wait for its write",
-        "group",
-        transactions.MultiProducerTransactions,
-        "_finish_commit",
-        "self._store.when_durable(lsn, durable)",
-        "self._store.when_written(durable)",
-    ),
-    Planted(
-        "excluded members are not aborted",
-        "group",
-        transactions.MultiProducerTransactions,
-        "_finish_commit",
-        "self._losers.discard(group, list(group.members.values()))",
-        "self._free(group)",
-    ),
-    Planted(
-        "recovery commits the excluded members of a multi-producer transaction",
-        "group",
-        recovery.TransactionRecovery,
-        "_decide_member",
-        " and group.is_winner(transaction)",
-        "",
-    ),
-    Planted(
-        "a child's flush does not wait for its parent's",
-        "retired-parent",
-        FlushRound,
-        "start",
-        "for predecessor in predecessors:",
-        "for predecessor in ():",
-    ),
+    Planted("orphan-stays", txn_mutants.never_asks_about_orphans, "join-again-v2", "T9"),
 ]

@@ -1,301 +1,361 @@
-"""A state of the model: a real node on a `HeldDisk`, scripted clients, and everything observed so far.
+"""The states of a whole scenario, and the actions that lead from one to the next.
 
-The state changes only through actions: a client request, the completion or failure of a flush, a timer or a crash.
-The same sequence of actions always produces the same state.
+*Events* happen in every order: a message arrives, a barrier passes, or an entry that is waited for commits. When there
+is none, time passes and the shortest timer fires. Everything else is a `Fault`, and a scenario bounds their number.
+
+A message that never arrives is one that is delayed for ever. `World.continuation` loses all that are in the network.
 """
 
 from __future__ import annotations
 
-import errno
-import random
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Any
+import enum
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import accumulate
+from typing import Any, NamedTuple
 
-from broker.app.node import Node, StartReport
-
-from broker.config.broker_config import BrokerConfig
-from tests.simulation.model.held_disk import HeldDisk
-from tests.support.sim.loop import SimScheduler
-from tests.support.sim.node import InlineCompaction, SimClient, SimNode
-from txn.participant.partition import Partition
-from wire.errors import ErrorCode
-from wire.records.batch import parse_header
-from wire.records.encoding import iterate_records
-
-Action = tuple[str, ...]
-Keep = str | Callable[[str], str] | None
-
-CRASHES: dict[str, tuple[Keep, bool]] = {
-    "kill": (None, True),
-    "lose all": ("none", False),
-    "keep all": ("all", False),
-    "keep metadata": (lambda path: "all" if path.startswith("metadata") else "none", False),
-    "keep data": (lambda path: "none" if path.startswith("metadata") else "all", False),
-}
-"""For each kind of crash: which unflushed bytes survive, and whether the kernel keeps running."""
+from tests.simulation.model.clients import Client, Script
+from tests.simulation.model.layout import Change, CloseRanges, DeleteTopic, Layout, Reshape, Spans
+from tests.simulation.model.machines import Local, Machines, Move
+from tests.simulation.model.oracle import EXCUSED, LOSS, Fact, History, Violation
+from tests.simulation.model.process import Delay, Input, Response
+from tests.simulation.model.ranges import RangeLeader, Snapshot, children
+from tests.simulation.model.shards import COORDINATOR, GROUP, ShardLeader
+from txn import keys
 
 
-@dataclass(slots=True)
-class Txn:
-    """The oracle's view of a transaction: its writes, the requested outcome and the acknowledged outcome."""
+class Fault(enum.Flag):
+    FAILOVER = enum.auto()
+    """A group gets a new leader, which has at least the replicated entries."""
+    LOSS = enum.auto()
+    """A group gets a new leader and a new loss term. It has at least the committed entries."""
+    DEPOSED = enum.auto()
+    """The old leader runs on after either of those, which costs nothing. The fault is that a request reaches it."""
+    DELAY = enum.auto()
+    """A message stays in the network while timers fire, for any length of time. A client's response is lost."""
+    REPEAT = enum.auto()
+    """A message arrives, and a copy may arrive at any later time."""
+    TIMER = enum.auto()
+    """A timer fires although events are pending, or before a shorter one."""
+    BATCH = enum.auto()
+    """The coordinator gets its next input in the same event-loop iteration as this message."""
 
-    name: str
-    values: dict[int, list[bytes]] = field(default_factory=dict)
-    """The values sent, by partition."""
-    commit_asked: bool = False
-    committed: bool = False
-    """The commit was acknowledged."""
-    aborted: bool = False
+
+@dataclass(frozen=True)
+class Scenario:
+    clients: tuple[Script, ...]
+    ranges: Spans
+    faults: int = 1
+    """The most faults in one run."""
+    kinds: Fault = Fault.FAILOVER | Fault.LOSS
+    failing: tuple[int, ...] | None = None
+    """The groups whose leaders may change. By default all."""
+    changes: tuple[Change, ...] = ()
+    """They happen in this order, each at any time or never. They are not faults."""
+    group_shard: int | None = None
+    """The shard of the consumer group, if there is one."""
 
 
-class Broken(AssertionError):
-    """An invariant is violated. The message starts with its label."""
+class State(NamedTuple):
+    processes: tuple[Local | None, ...]
+    """The current leaders and the clients by slot, followed by the deposed leaders."""
+    network: frozenset[int]
+    delayed: frozenset[int]
+    """Messages that time does not wait for."""
+    history: History
+    version: int
+    """The number of `Scenario.changes` that have happened."""
 
 
-class World(SimNode):
-    """A node under the model checker's control. `allowed` bounds the crashes, failed flushes and timers."""
+Action = tuple[Any, ...]
+"""The name of a method of `World`, and its arguments after the state."""
+_NOTHING: frozenset[Any] = frozenset()
 
-    def __init__(self, allowed: dict[str, int], crashes: Sequence[str]) -> None:
-        self.scheduler = SimScheduler()
-        self.disk: HeldDisk = HeldDisk(self.scheduler)
-        self.config = BrokerConfig(flush_linger_ms=20, segment_bytes=1 << 16)
-        self._random = random.Random(1)
-        self._seed = 0
-        self.boot_id = "boot-0"
-        self.node: Node
-        self.report: StartReport
-        self.left = dict(allowed)
-        self.crashes = crashes
-        self.txns: dict[str, Txn] = {}
-        self.scripts: list[Script] = []
-        self.seen: dict[tuple[int, bool], list[tuple[int, bytes]]] = {}
-        self.ends: dict[int, int] = {}
-        self.start()
 
-    def start(self) -> None:
-        self.disk.holding = False
-        ready: list[Exception | None] = []
-        self.node = Node(
-            self.disk,
-            self.scheduler,
-            self.config,
-            boot_id=self.boot_id,
-            new_uuid=self._new_uuid,
-            advertised=("sim", 9092),
-            compaction_worker=InlineCompaction(self.disk, self.scheduler),
+class World:
+    def __init__(self, scenario: Scenario) -> None:
+        self.scenario = scenario
+        self.machines = Machines(replies_find_their_leader=Fault.DEPOSED in scenario.kinds)
+        self._allows = {kind.name for kind in scenario.kinds}
+        self._layouts = list(accumulate(scenario.changes, Layout.after, initial=Layout(scenario.ranges)))
+        self._offsets = keys.shard_participant(scenario.group_shard or 0)
+        groups = [COORDINATOR, self._offsets, *(group for layout in self._layouts for group in layout.spans)]
+        names = dict.fromkeys([*groups, *(script.name for script in scenario.clients)])
+        self._slots = {name: slot for slot, name in enumerate(names)}
+        self._leaders = len(set(groups))
+        self._histories: dict[frozenset[Fact], History] = {}
+        self._extended: dict[tuple[History, frozenset[Fact]], History] = {}
+        self._checked: set[tuple[Any, ...]] = set()
+        self._reshaped: dict[tuple[Local, ...], list[tuple[int, Move]]] = {}
+
+    def initial(self) -> State:
+        """Return the state in which all clients have run up to their "|"."""
+        scenario, layout = self.scenario, self._layouts[0]
+        makers = {script.name: partial(Client, script) for script in scenario.clients}
+        for group in (COORDINATOR, self._offsets):
+            has_offsets = scenario.group_shard is not None and group == self._offsets
+            makers[group] = partial(ShardLeader, group, has_offsets, 1, 0, {}, layout)
+        for group, record in layout.ranges.items():
+            makers[group] = partial(RangeLeader, group, record, 1, 0, Snapshot())
+        state = State((None,) * len(self._slots), _NOTHING, _NOTHING, History(_NOTHING), 0)
+        for name, make in makers.items():
+            state = self._after(state, self._slots[name], self.machines.create(make))
+        while action := self.default_action(state, longest=Delay.CLIENT):
+            state = self.act(state, action)
+        for script in scenario.clients:
+            if script.after is None:
+                state = self.run(state, self._slots[script.name], ("start",))
+        return state
+
+    # Which actions are possible.
+
+    def actions(self, state: State) -> Iterator[Action]:
+        """Yield the actions that are not faults."""
+        response = self._response(state)
+        if response is not None:
+            # A client waits for one response at a time, so its step commutes with all others.
+            yield "deliver", response
+            return
+        events = self._events(state)
+        yield from events
+        yield from (("deliver", number) for number in state.delayed)
+        if not events and (timer := self._next_timer(state)):
+            yield timer
+        if state.version < len(self.scenario.changes):
+            yield ("change",)
+        for script in self.scenario.clients:
+            slot = self._slots[script.name]
+            if state.processes[slot].is_paused and state.history.facts.issuperset(script.after):
+                yield "run", slot, ("start",)
+
+    def faults(self, state: State) -> Iterator[Action]:
+        allows, failing = self._allows, self.scenario.failing
+        response = self._response(state)
+        if response is not None:
+            if "DELAY" in allows:
+                yield "lose", response
+            return
+        if "DELAY" in allows:
+            yield from (("delay", number) for number in state.network)
+        for number in state.network | state.delayed:
+            yield from self._faulty_deliveries(state, number)
+        for slot, local in enumerate(state.processes):
+            if local is None or self._leaders <= slot < len(self._slots):
+                continue
+            for _, step in local.timers if "TIMER" in allows else ():
+                if self._fires(local, step):
+                    yield "run", slot, step
+            may_fail = slot < self._leaders and (failing is None or local.address.name in failing)
+            for with_loss in (False, True) if may_fail else ():
+                if ("LOSS" if with_loss else "FAILOVER") in allows:
+                    yield from (("fail_over", slot, kept, with_loss) for kept in local.failovers[with_loss])
+
+    def _faulty_deliveries(self, state: State, number: int) -> Iterator[Action]:
+        slot = self._receiver(state, number)
+        if slot is None:
+            return
+        if "REPEAT" in self._allows and self.machines.may_repeat(number):
+            yield "repeat", number
+        if "BATCH" in self._allows and slot == self._slots[COORDINATOR]:
+            yield "deliver", number, slot, "receive_in_batch"
+        group = state.processes[slot].address.name
+        for other in range(len(self._slots), len(state.processes)):
+            if other != slot and state.processes[other].address.name == group:
+                yield "deliver", number, other
+
+    def default_action(self, state: State, longest: Delay = Delay.ORPHAN_CHECK) -> Action | None:
+        """Return the next action of a run without faults, or None at its end."""
+        response = self._response(state)
+        if response is not None:
+            return "deliver", response
+        events = self._events(state)
+        return events[0] if events else self._next_timer(state, longest)
+
+    def _response(self, state: State) -> int | None:
+        envelopes = self.machines.envelopes
+        for number in state.network:
+            if type(envelopes[number].message) is Response:
+                return number
+        return None
+
+    def _events(self, state: State) -> list[Action]:
+        events: list[Action] = [("deliver", number) for number in sorted(state.network)]
+        for slot, local in enumerate(state.processes):
+            if local is not None and local.steps:
+                events += [("run", slot, step) for step in local.steps]
+        layout = self._layouts[state.version]
+        if state.processes[0].layout is not layout:
+            events.append(("run", 0, ("learn", layout)))
+        return events
+
+    def _fires(self, local: Local, step: Input) -> bool:
+        return step[0] != "fire" or self.machines.move(local, step).has_effect
+
+    def _next_timer(self, state: State, longest: Delay = Delay.ORPHAN_CHECK) -> Action | None:
+        """Return the shortest timers that do anything. A lazy write comes before the retries that wait for it."""
+        current = [(slot, local) for slot, local in enumerate(state.processes[: len(self._slots)]) if local]
+        timers = sorted((kind, slot, step) for slot, local in current for kind, step in local.timers)
+        for kind in Delay:
+            due = [
+                (slot, step)
+                for of_kind, slot, step in timers
+                if of_kind is kind and kind <= longest and self._fires(state.processes[slot], step)
+            ]
+            for slot, step in due if kind is Delay.RETRY else ():
+                if not self.machines.move(state.processes[slot], step).asks:
+                    return "run", slot, step
+            if kind is Delay.CLIENT and any(state.processes[slot].is_stuck for slot, _ in due):
+                orphans = [(slot, step) for of_kind, slot, step in timers if of_kind is Delay.ORPHAN_CHECK]
+                return "run_all", orphans + due
+            if due:
+                return "run_all", due
+        return None
+
+    def _receiver(self, state: State, number: int) -> int | None:
+        """Return the slot at which a message arrives, or None if its range is gone."""
+        to = self.machines.envelopes[number].to
+        if to.term:
+            for slot in range(len(self._slots), len(state.processes)):
+                if state.processes[slot].address == to:
+                    return slot
+        name = (
+            self._offsets if to.name == GROUP else self._layouts[state.version].places.get(to.name, to.name)
         )
-        self.report = self.node.start(ready.append)
-        self.scheduler.run_ready()
-        assert ready == [None], ready
+        slot = self._slots.get(name)
+        return slot if slot is not None and state.processes[slot] is not None else None
 
-    # -- actions
+    # The actions.
 
-    def actions(self) -> list[Action]:
-        found: list[Action] = [
-            ("go", str(number)) for number, script in enumerate(self.scripts) if script.may_go
-        ]
-        held = sorted(self.disk.held)
-        found += [("flush", *key) for key in held]
-        if self.left.get("fail", 0):
-            found += [("fail", *key) for key in held if key[0] == "flush"]
-        if self.left.get("crash", 0):
-            found += [("crash", name) for name in self.crashes]
-        if self.left.get("tick", 0):
-            found.append(("tick",))
+    def act(self, state: State, action: Action) -> State:
+        """Return the next state. Raises Violation, or whatever the product raises."""
+        return getattr(self, action[0])(state, *action[1:])
+
+    def run(self, state: State, slot: int, step: Input) -> State:
+        return self._after(state, slot, self.machines.move(state.processes[slot], step))
+
+    def run_all(self, state: State, steps: list[tuple[int, Input]]) -> State:
+        for slot, step in steps:
+            state = self.run(state, slot, step)
+        return state
+
+    def deliver(self, state: State, number: int, slot: int | None = None, how: str = "receive") -> State:
+        slot = self._receiver(state, number) if slot is None else slot
+        state = self.lose(state, number)
+        return state if slot is None else self.run(state, slot, (how, number))
+
+    def lose(self, state: State, number: int) -> State:
+        processes, network, delayed, history, version = state
+        if number in network:
+            return State(processes, network - {number}, delayed, history, version)
+        return State(processes, network, delayed - {number}, history, version)
+
+    def repeat(self, state: State, number: int) -> State:
+        return self.run(self.delay(state, number), self._receiver(state, number), ("receive", number))
+
+    def delay(self, state: State, number: int) -> State:
+        return state._replace(network=state.network - {number}, delayed=state.delayed | {number})
+
+    def fail_over(self, state: State, slot: int, kept: int, with_loss: bool) -> State:
+        old = state.processes[slot]
+        if with_loss:
+            state = state._replace(history=self._extend(state.history, frozenset({LOSS})))
+        if "DEPOSED" in self._allows:
+            deposed = self.machines.move(old, ("depose", kept))
+            state = state._replace(processes=(*state.processes, old))
+            state = self._after(state, len(state.processes) - 1, deposed)
+        return self._after(state, slot, self.machines.fail_over(old, kept, with_loss))
+
+    def change(self, state: State) -> State:
+        change = self.scenario.changes[state.version]
+        state = state._replace(version=state.version + 1)
+        if isinstance(change, DeleteTopic):
+            facts = frozenset({("deleted", change.topic), EXCUSED})
+            return state._replace(history=self._extend(state.history, facts))
+        slots = [self._slots[group] for group in change[0]]
+        moves = []
+        if not isinstance(change, CloseRanges):
+            for slot in slots:
+                state = self.run(state, slot, ("commit_all",))
+            moves = self._children(change, tuple(state.processes[slot] for slot in slots))
+        processes = [None if slot in slots else local for slot, local in enumerate(state.processes)]
+        for slot, move in moves:
+            processes[slot] = move.to
+        state = state._replace(processes=tuple(processes))
+        for slot, move in moves:
+            state = self._after(state, slot, move)
+        return state
+
+    def _children(self, change: Reshape, parents: tuple[Local, ...]) -> list[tuple[int, Move]]:
+        if parents not in self._reshaped:
+            makers = children(change, [self.machines.restore(parent) for parent in parents])
+            self._reshaped[parents] = [
+                (self._slots[group], self.machines.create(make)) for group, make in makers.items()
+            ]
+        return self._reshaped[parents]
+
+    def _after(self, state: State, slot: int, move: Move) -> State:
+        processes, network, delayed, history, version = state
+        if move.disconnects:
+            envelopes, client = self.machines.envelopes, move.to.address
+            gone = {one for one in network | delayed if envelopes[one].sender == client}
+            network, delayed = network - gone, delayed - gone
+        if move.facts:
+            history = self._extend(history, move.facts)
+        processes = (*processes[:slot], move.to, *processes[slot + 1 :])
+        return State(processes, network | move.sent if move.sent else network, delayed, history, version)
+
+    def _extend(self, history: History, facts: frozenset[Fact]) -> History:
+        found = self._extended.get((history, facts))
+        if found is None:
+            found = history if facts <= history.facts else History(history.facts | facts)
+            found = self._extended[history, facts] = self._histories.setdefault(found.facts, found)
         return found
 
-    def act(self, action: Action) -> None:
-        what, *rest = action
-        if what == "go":
-            self.scripts[int(rest[0])].go()
-        elif what == "flush":
-            self.disk.complete((rest[0], rest[1]))
-        elif what == "fail":
-            self.left["fail"] -= 1
-            self.disk.complete((rest[0], rest[1]), OSError(errno.EIO, "Input/output error"))
-        elif what == "tick":
-            self.left["tick"] -= 1
-            due = self.scheduler._next_due()
-            assert due is not None
-            self.scheduler.advance(due - self.scheduler._now_ms)
-        else:
-            self.left["crash"] -= 1
-            self.crash(rest[0])
-        self.scheduler.run_ready()
-        for script in self.scripts:
-            script.listen()
+    # Checks.
 
-    def crash(self, how: str) -> None:
-        keep, same_boot = CRASHES[how]
-        now_ms = self.scheduler.now_ms()
-        self.scheduler = SimScheduler(start_ms=now_ms + 10)
-        self.disk = self.disk.after(self.scheduler, keep)
-        if not same_boot:
-            self._seed += 1
-            self.boot_id = f"boot-{self._seed}"
-        self.start()
-        self.disk.holding = True
-        for script in self.scripts:
-            script.reconnect()
+    def check(self, state: State) -> None:
+        """Raise Violation if a committed value is missing from the logs."""
+        key = state.history, *[local.view.kept for local in state.processes[: self._leaders] if local]
+        if key not in self._checked:
+            state.history.check(local.view for local in state.processes[: self._leaders] if local)
+            self._checked.add(key)
 
-    # -- observation
+    def continuation(self, state: State) -> State:
+        """Return the state without deposed leaders and with an empty network, from which only retries can recover."""
+        return State(state.processes[: len(self._slots)], _NOTHING, _NOTHING, state.history, state.version)
 
-    def partitions(self) -> list[Partition]:
-        topic = self.node.topics.get("t")
-        assert topic is not None
-        return topic.partitions
+    def check_finished(self, state: State) -> None:
+        """Raise Violation if anything is left to do. The ranges of a deleted topic do not count."""
+        layout = self._layouts[state.version]
+        for local in filter(None, state.processes):
+            name = local.address.name
+            if local.view.unfinished and (name in layout.ranges or name not in layout.spans):
+                raise Violation(f"T9: nothing more happens, but {local.view.unfinished}")
 
-    def read(self, partition: Partition, *, committed: bool) -> list[tuple[int, bytes]]:
-        """Return all (offset, value) pairs that are visible at this isolation level."""
-        found: list[tuple[int, bytes]] = []
-        position = partition.log_start_offset
-        end = partition.readable_end(read_committed=committed)
-        while position < end:
-            piece = partition.fetch(position, read_committed=committed, max_bytes=1 << 20, at_least_one=True)
-            assert piece.records, f"a reader is stuck at {position} below {end}"
-            for data in piece.records:
-                header = parse_header(data)
-                if not header.is_control:
-                    found += [
-                        (one.offset, one.value or b"")
-                        for one in iterate_records(data)
-                        if one.offset >= position
-                    ]
-                position = max(position, header.last_offset + 1)
-        return found
+    def describe(self, state: State, action: Action) -> str:
+        name, *arguments = action
+        if name in ("deliver", "repeat", "delay", "lose"):
+            to, _, message = self.machines.envelopes[arguments[0]]
+            slot = arguments[1] if len(arguments) > 1 else self._receiver(state, arguments[0])
+            receiver = self._name(state, slot) if slot is not None else f"{to.name}, which is gone"
+            return f"{' '.join(arguments[2:]) or name} at {receiver}: {message}"
+        if name == "run":
+            return f"{self._name(state, arguments[0])}: {' '.join(map(str, arguments[1]))}"
+        if name == "run_all":
+            return "; ".join(self.describe(state, ("run", *step)) for step in arguments[0])
+        if name == "fail_over":
+            slot, kept, with_loss = arguments
+            return f"{self._name(state, slot)} fails {'with' if with_loss else 'without'} loss, {kept} entries kept"
+        return str(self.scenario.changes[state.version])
 
-    # -- invariants
-
-    def check(self) -> None:
-        """Raise Broken if an invariant is violated. The labels are those of docs/design.md."""
-        visible: dict[int, list[bytes]] = {}
-        for partition in self.partitions():
-            index = partition.index
-            if partition.last_stable_offset > partition.high_watermark:
-                raise Broken(f"D4: {partition}: the last stable offset is above the high watermark")
-            for committed in (True, False):
-                now = self.read(partition, committed=committed)
-                before = self.seen.get((index, committed), [])
-                if now[: len(before)] != before:
-                    # Records that a reader has seen must survive every crash.
-                    raise Broken(f"D3, T4: {partition}, committed {committed}: {before} became {now}")
-                self.seen[index, committed] = now
-                if committed:
-                    visible[index] = [value for _, value in now]
-            if self.ends.get(index, 0) > partition.high_watermark:
-                raise Broken(f"D3: {partition}: the high watermark went back")
-            self.ends[index] = partition.high_watermark
-        for txn in self.txns.values():
-            self._check_txn(txn, visible)
-
-    def _check_txn(self, txn: Txn, visible: dict[int, list[bytes]]) -> None:
-        wanted = {value for values in txn.values.values() for value in values}
-        shown = {value for values in visible.values() for value in values if value in wanted}
-        if shown and not txn.commit_asked:
-            raise Broken(f"T1: {txn.name} is visible, but its commit was never requested")
-        if shown and txn.aborted:
-            raise Broken(f"T2: {txn.name} is visible, but was reported as aborted")
-        below = {
-            value
-            for partition, values in txn.values.items()
-            for value in values
-            if self._is_below_stable(partition, value)
-        }
-        if txn.committed and shown != below:
-            raise Broken(f"T2: {txn.name} was acknowledged, but {below - shown} is not visible")
-        if txn.committed and any(
-            value not in self._all_values(p) for p, vs in txn.values.items() for value in vs
-        ):
-            raise Broken(f"T1: {txn.name} was acknowledged, but some of its data is lost")
-        if shown and shown != below:
-            raise Broken(f"T1: {txn.name} is partly visible: {shown} of {below}")
-        for partition, values in txn.values.items():
-            order = [value for value in visible[partition] if value in values]
-            if order != [value for value in values if value in order]:
-                raise Broken(f"S2: {txn.name} in partition {partition}: {order}")
-
-    def _all_values(self, index: int) -> list[bytes]:
-        return [value for _, value in self.read(self.partitions()[index], committed=False)]
-
-    def _is_below_stable(self, index: int, value: bytes) -> bool:
-        partition = self.partitions()[index]
-        stable = partition.last_stable_offset
-        return any(offset < stable and one == value for offset, one in self.read(partition, committed=False))
-
-    def finish(self) -> None:
-        """Run to quiescence, then crash and restart. No transaction may hang, and no visible record may change."""
-        self.disk.release()
-        self.scheduler.run_ready()
-        for script in self.scripts:
-            script.listen()
-        self.check()
-        # Let transactions time out and be resolved.
-        self.scheduler.advance(120_000)
-        self.check()
-        failed = any(log.failure for topic in self.node.topics for log in topic.ranges)
-        for partition in self.partitions():
-            if (
-                partition.last_stable_offset != partition.high_watermark
-                and not failed
-                and not self.node.store.failure
-            ):
-                raise Broken(f"T9: {partition}: an open transaction blocks consumers forever")
-        for how in ("lose all", "kill"):
-            self.crash(how)
-            self.disk.release()
-            self.scheduler.advance(120_000)
-            self.check()
-            for partition in self.partitions():
-                if partition.last_stable_offset != partition.high_watermark:
-                    raise Broken(f"T3: {partition}: a transaction is undecided after recovery")
-
-
-Step = Callable[[World, SimClient], int]
-"""Sends a request and returns its correlation id."""
-Heard = Callable[[World, Any], None]
-
-
-class Script:
-    """A client that sends one request at a time. A crash replaces its remaining steps with `after_crash`."""
-
-    def __init__(
-        self,
-        world: World,
-        steps: Sequence[tuple[Step, Heard]],
-        after_crash: Sequence[tuple[Step, Heard]] = (),
-    ) -> None:
-        self.world = world
-        self.steps = list(steps)
-        self.after_crash = list(after_crash)
-        self.client = world.client()
-        self.position = 0
-        self.waiting = 0
-        self.heard: list[str] = []
-
-    @property
-    def may_go(self) -> bool:
-        return not self.waiting and self.position < len(self.steps) and not self.client.closed
-
-    def go(self) -> None:
-        self.waiting = self.steps[self.position][0](self.world, self.client)
-
-    def listen(self) -> None:
-        if self.waiting and self.waiting in self.client.answers:
-            answer = self.client.answers[self.waiting]
-            self.waiting = 0
-            self.position += 1
-            step, heard = self.steps[self.position - 1]
-            code = getattr(answer, "error_code", ErrorCode.none)
-            self.heard.append(code.name)
-            if code is ErrorCode.coordinator_not_available and self.heard.count(code.name) == 1:
-                # Real clients retry this error.
-                self.steps.insert(self.position, (step, heard))
-            heard(self.world, answer)
-
-    def reconnect(self) -> None:
-        if self.position < len(self.steps) or self.waiting:
-            self.steps = self.steps[: self.position] + self.after_crash
-            self.after_crash = []
-        self.waiting = 0
-        self.client = self.world.client()
+    @staticmethod
+    def _name(state: State, slot: int) -> str:
+        name, term = state.processes[slot].address
+        if isinstance(name, str):
+            return f"client {name}"
+        return (
+            f"range {name} term {term}"
+            if name > 0
+            else f"shard {keys.shard_of_participant(name)} term {term}"
+        )
