@@ -12,8 +12,9 @@ A member of a multi-producer transaction stops at PREPARED, a durable vote, and 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from msgspec import Struct
@@ -71,6 +72,15 @@ def may_have_lost(joined_term: int, loss_term: int) -> bool:
 
 
 TopicPartition = tuple[str, int]
+_TOPIC: Final = itemgetter(0)
+ENTRY_BYTES: Final = 10
+"""What a partition or a consumer group takes in a transaction's record, apart from its name."""
+
+
+def name_bytes(partitions: Collection[TopicPartition], groups: Collection[str]) -> int:
+    """Return at most how many bytes these add to a transaction's record. Topic names are ASCII."""
+    size = ENTRY_BYTES * (len(partitions) + len(groups)) + sum(map(len, map(_TOPIC, partitions)))
+    return size + sum(len(group.encode()) for group in groups) if groups else size
 
 
 class Membership(NamedTuple):
@@ -103,9 +113,12 @@ class Transaction:
     """The multi-producer transaction that decides the outcome, if this transaction is enlisted in one."""
     abort_cause: AbortCause = AbortCause.CLIENT
     key: TxnKey = field(init=False)
+    name_bytes: int = field(init=False)
+    """An upper bound of what `partitions` and `groups` add to the record."""
 
     def __post_init__(self) -> None:
         self.key = self.producer_id, self.epoch, self.txn_seq
+        self.name_bytes = name_bytes(self.partitions, self.groups) if self.partitions or self.groups else 0
 
     @classmethod
     def from_record(cls, key: TxnKey, header: Mapping[str, Any]) -> Transaction:

@@ -9,6 +9,7 @@ from uuid import UUID
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Steps
 from broker.net.pacing import Step
+from txn.retry import AGAIN_MS
 
 T = TypeVar("T")
 
@@ -40,3 +41,18 @@ def catch_up_on_topics(node: CoordinatorShard, topics: Iterable[tuple[Any, int]]
             yield from result_of(node.metadata_barrier.wait)
             return
         yield 3
+
+
+def await_deletions(node: CoordinatorShard) -> Steps[None]:
+    """Wait while this node is known to have missed a deletion. A topic's name may belong to a new topic by now."""
+    while node.lacks_deletion():
+        yield pause(node)
+
+
+def pause(node: CoordinatorShard) -> Callable[[Step], None]:
+    """Return a step that resumes a little later."""
+
+    def start(resume: Step) -> None:
+        node.scheduler.call_later(AGAIN_MS, resume)
+
+    return start

@@ -253,6 +253,7 @@ class ClusterMembership:
             node.is_disk_full,
             generations=self.generations.report(),
             leaders_digest=self._leaders_digest,
+            deletion_lsn=node.topics.deletion_lsn,
         )
 
     def _share_leaders(self) -> None:

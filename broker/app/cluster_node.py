@@ -373,6 +373,7 @@ class ClusterNode:
             rpc=self.rpc,
             stats=self._probe.transaction_stats,
             metadata_barrier=self.metadata_barrier,
+            lacks_deletion=lambda: self.membership.directory.deletion_lsn > self.topics.topics_lsn,
             totals=ShardTotals(lambda: self.shards),
             producer_ids=ProducerIds(
                 scheduler,

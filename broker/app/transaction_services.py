@@ -6,7 +6,7 @@ from broker.coordinator.manager import ShardManager
 from broker.peers.shards import SinkOffsetsRequest
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
-from broker.replicas.topics import RangeTopics
+from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.transactions.exchange import Exchange
 from broker.replicas.transactions.participants import RangeParticipants
 from broker.replicas.transactions.read_barrier import ReadBarrier
@@ -15,7 +15,6 @@ from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Scheduler
 from txn.coordinator.coordinator import Coordinator
 from txn.participant.participant import Participant
-from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
 
@@ -73,9 +72,9 @@ class TransactionServices:
         else:
             shard.abort_by_administrator(request, respond)
 
-    def _on_dropped(self, partition: Partition) -> None:
-        self.exchange.topic_deleted(partition.topic_id.bytes)
-        self._shards.forget_partition(partition)
+    def _on_dropped(self, topic: ReplicatedTopic) -> None:
+        self.exchange.topic_deleted(topic.id.bytes)
+        self._shards.forget_topic(topic.name)
 
     def close(self) -> None:
         self.read_barrier.close()

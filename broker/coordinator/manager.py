@@ -16,7 +16,6 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.view import RangesView
 from raftish.tasks import completion
 from storage.io.clock import Scheduler, Timer
-from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 
 LOAD_WAIT_MS: Final = 2_000
@@ -126,10 +125,10 @@ class ShardManager:
         for shard in self:
             shard.reconfigure()
 
-    def forget_partition(self, partition: Partition) -> None:
-        """Remove a partition of a deleted topic from all transactions."""
+    def forget_topic(self, name: str) -> None:
+        """Remove the partitions of a deleted topic from all transactions."""
         for shard in self:
-            shard.forget_partition(partition)
+            shard.forget_topic(name)
 
     # Events from the replicas. They ignore ranges that hold no shards.
 

@@ -35,6 +35,8 @@ class NodeServices:
     cluster: RangesView
     cluster_id: Callable[[], str]
     metadata_barrier: MetadataBarrier
+    lacks_deletion: Callable[[], bool]
+    """Returns whether a peer has reported the deletion of a topic that this node has yet to apply."""
     topic_access: TopicAccess
     new_uuid: Callable[[], UUID]
     rpc: RpcEndpoint

@@ -23,7 +23,6 @@ from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
 from txn.coordinator.load import load_coordinator
-from txn.participant.partition import Partition
 from txn.store import MetaStore
 from wire.errors import KafkaError
 
@@ -57,6 +56,7 @@ class CoordinatorShard:
         self.topics = services.topics
         self.cluster = services.cluster
         self.metadata_barrier = services.metadata_barrier
+        self.lacks_deletion = services.lacks_deletion
         self._services = services
         self.coordinator = load_coordinator(
             store,
@@ -130,9 +130,9 @@ class CoordinatorShard:
 
         self.coordinator.open.abort_by_administrator(request.producer_id, ended)
 
-    def forget_partition(self, partition: Partition) -> None:
-        """Remove a partition of a deleted topic from all transactions."""
-        self.coordinator.forget_partition(partition)
+    def forget_topic(self, name: str) -> None:
+        """Remove the partitions of a deleted topic from all transactions."""
+        self.coordinator.forget_topic(name)
         self.offsets.pending.wake_all()
 
     # Consumer groups.

@@ -39,6 +39,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     generations: GenerationReport | None = None
     leaders_digest: int | None = None
     """A recent hash of the sender's `AllLeaders`. A node with the same digest does not send it that message."""
+    deletion_lsn: int = 0
+    """The metadata index of the last deletion of a topic that the sender has seen."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

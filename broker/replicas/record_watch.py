@@ -51,6 +51,9 @@ class RecordWatch:
                     self._topics.topic_is(name, value)
             else:
                 self._topics.topic_is(event.key[len(keys.TOPICS) :], _value(event))
+                if event.new is None:
+                    self._topics.deletion_lsn = event.lsn
+        self._topics.topics_lsn = events[-1].lsn
         self._settle()
 
     def _on_ranges(self, events: list[Event]) -> None:

@@ -77,14 +77,18 @@ class RangeTopics:
     def __init__(self, config: BrokerConfig, replica_of: Callable[[int], RangeReplica | None]) -> None:
         self.config = config
         self._default_rules = Rules.of({}, config)
-        self.on_dropped: Callable[[Partition], None] = lambda _: None
-        """Called when a partition's topic is deleted."""
+        self.on_dropped: Callable[[ReplicatedTopic], None] = lambda _: None
+        """Called when a topic is deleted."""
         self.on_changed: Callable[[int], None] = lambda _: None
         """Called with each Raft group of a topic whose settings or partitions may have changed."""
         self.on_grown: Callable[[ReplicatedTopic], None] = lambda _: None
         """Called when a topic, which may be new, has got more partitions."""
         self.changes = 0
         """Incremented whenever a topic is created, deleted or grown."""
+        self.topics_lsn = 0
+        """The metadata index of the last change or snapshot of topic records that was applied here."""
+        self.deletion_lsn = 0
+        """The metadata index of the last deletion of a topic that this process has seen."""
         self.ranges: dict[int, RangeRecord] = {}
         """The committed range records, by Raft group id."""
         self.shard_groups: list[int] = []
@@ -295,10 +299,10 @@ class RangeTopics:
         self._by_range_count[topic.range_count].discard(topic.name)
         self.partition_count -= len(topic.partitions)
         self.changes += 1
+        self.on_dropped(topic)
         for partition in topic.partitions:
             self._groups.pop(partition, None)
             self.deleted_sequences.remember(partition)
-            self.on_dropped(partition)
             partition.wake()  # waiting fetches answer that the topic is gone
 
     # Events from local replicas.

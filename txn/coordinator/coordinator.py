@@ -32,7 +32,6 @@ from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator
 from txn.multi_producer.sink_expiry import SinkExpiry
 from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
 from txn.multi_producer.transactions import MultiProducerTransactions
-from txn.participant.partition import Partition
 from txn.store import MetaStore
 from txn.transaction import Transaction, TransactionalId
 
@@ -163,13 +162,13 @@ class Coordinator:
         """Handle InitProducerId; see `Identities.init_producer`."""
         self._ids.init_producer(request, self.open.abort, reply)
 
-    def forget_partition(self, partition: Partition) -> None:
-        """Remove a partition of a deleted topic from all undecided transactions, which can still commit."""
+    def forget_topic(self, name: str) -> None:
+        """Remove the partitions of a deleted topic from all undecided transactions, which can still commit."""
         living = [held.open for held in self._ids if held.open is not None]
         for group in self.multi_producer:
             living += group.members.values()
         for transaction in living:
-            transaction.partitions.discard((partition.topic, partition.index))
+            transaction.partitions -= {at for at in transaction.partitions if at[0] == name}
 
     def close(self) -> None:
         """Cancel all timers."""

@@ -18,8 +18,8 @@ from txn.store import MetaStore, Op, Put
 from txn.transaction import State, Transaction, may_have_lost
 from wire.errors import ErrorCode, KafkaError
 
-MAX_BATCHED_PARTITIONS: Final = 1_000
-"""Transactions share a write only up to this many partitions in all, which keeps it below the store's size limit."""
+MAX_BATCHED_BYTES: Final = 256 << 10
+"""Transactions share a write only up to this many bytes of names, which keeps it below the store's size limit."""
 
 _Accepted = list[tuple[Transaction, Join, SendToParticipant]]
 
@@ -40,7 +40,7 @@ class Joins:
         self._verification = verification
         self._accepted: _Accepted = []
         """The Joins whose transactions have yet to be recorded."""
-        self._accepted_partitions = 0
+        self._accepted_bytes = 0
         self._queued: set[tuple[Scope, int]] = set()
         """The Joins that wait for their id's previous transaction to end. Their retries are dropped."""
 
@@ -60,13 +60,13 @@ class Joins:
             refusal = JoinRefused(join.scope.id, join.scope.term, join.number, error.code, error.message)
             self._store.when_replicated(lambda failure: reply(refusal) if failure is None else None)
             return
-        size = len(transaction.partitions)
-        if size > MAX_BATCHED_PARTITIONS - self._accepted_partitions:
+        size = transaction.name_bytes + len(transaction.transactional_id)
+        if size > MAX_BATCHED_BYTES - self._accepted_bytes:
             self._record_accepted()
         if not self._accepted:
             self._scheduler.call_soon(self._record_accepted)
         if not self._accepted or self._accepted[-1][0] is not transaction:
-            self._accepted_partitions += size
+            self._accepted_bytes += size
         self._accepted.append((transaction, join, reply))
 
     def _resume(self, join: Join, reply: SendToParticipant) -> None:
@@ -100,7 +100,7 @@ class Joins:
 
     def _record_accepted(self) -> None:
         """Write the records of the accepted Joins' transactions, then answer."""
-        accepted, self._accepted, self._accepted_partitions = self._accepted, [], 0
+        accepted, self._accepted, self._accepted_bytes = self._accepted, [], 0
         if not accepted:
             return
         transactions = dict.fromkeys([one[0] for one in accepted])
@@ -115,6 +115,8 @@ class Joins:
 
     # fault point: joins.await-record
     def _await(self, accepted: _Accepted, lsn: int) -> None:
+        for transaction, _, _ in accepted:
+            self._open.recorded(transaction)
         durable = [one for one in accepted if one[0].durable]
         if durable:
             accepted = [one for one in accepted if not one[0].durable]

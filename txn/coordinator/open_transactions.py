@@ -111,6 +111,11 @@ class OpenTransactions:
             self._arm_timer()
         return transaction
 
+    def recorded(self, transaction: Transaction) -> None:
+        """Call when the first record of a transaction is written later than `begin`. The timer may have fired since."""
+        if self._timer is None or transaction.deadline_ms < self._timer_at_ms:
+            self._arm_timer()
+
     def _charge(self, held: TransactionalId) -> None:
         self._charged_to[held.name] = held.owner
         self.by_owner[held.owner] += 1

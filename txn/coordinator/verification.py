@@ -7,15 +7,20 @@ adds them. Nothing is accepted outside an open transaction, so no transaction ca
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
+from functools import partial
 from itertools import repeat
+from typing import Final
 
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.core.identities import Identities, Reply, refusals, unavailable
 from txn.messages import Join
 from txn.store import MetaStore
-from txn.transaction import TopicPartition, Transaction, TransactionalId
+from txn.transaction import TopicPartition, Transaction, TransactionalId, name_bytes
 from wire.errors import ErrorCode, KafkaError
+
+MAX_NAMES_BYTES: Final = 3 << 20
+"""The limit of `Transaction.name_bytes`. It leaves room for the participants in a record of the store."""
 
 
 class Verification:
@@ -39,21 +44,27 @@ class Verification:
         self, name: str, producer_id: int, epoch: int, partitions: Iterable[TopicPartition], reply: Reply
     ) -> None:
         """Handle AddPartitionsToTxn, beginning a transaction if none is open."""
-        self._join(name, producer_id, epoch, reply, lambda transaction: self._add(transaction, partitions))
+        self._add_explicitly(name, producer_id, epoch, set(partitions), set(), reply)
 
     def add_offsets(self, name: str, producer_id: int, epoch: int, group_id: str, reply: Reply) -> None:
         """Handle AddOffsetsToTxn, beginning a transaction if none is open."""
-        self._join(name, producer_id, epoch, reply, lambda transaction: transaction.groups.add(group_id))
+        self._add_explicitly(name, producer_id, epoch, set(), {group_id}, reply)
 
-    def _join(
-        self, name: str, producer_id: int, epoch: int, reply: Reply, change: Callable[[Transaction], None]
+    def _add_explicitly(
+        self,
+        name: str,
+        producer_id: int,
+        epoch: int,
+        partitions: set[TopicPartition],
+        groups: set[str],
+        reply: Reply,
     ) -> None:
-        if self._open.queue_if_busy(name, lambda: self._join(name, producer_id, epoch, reply, change)):
+        again = partial(self._add_explicitly, name, producer_id, epoch, partitions, groups, reply)
+        if self._open.queue_if_busy(name, again):
             return
         with refusals(reply):
             held = self._joining(name, producer_id, epoch)
-            transaction = self._writable(held) or self._open.begin(held)
-            change(transaction)
+            transaction = self._add(held, self._writable(held), partitions, groups)
             self._open.store_header(transaction)
             self._reply_when_safe(transaction, reply)
 
@@ -67,17 +78,35 @@ class Verification:
                 raise KafkaError(ErrorCode.invalid_producer_id_mapping, refused.message) from refused
             raise
 
-    def _add(self, transaction: Transaction, partitions: Iterable[TopicPartition]) -> None:
-        new = set(partitions) - transaction.partitions
-        if len(transaction.partitions) + len(new) > self._max_partitions:
-            raise self._too_many()
-        transaction.partitions.update(new)
+    def _add(
+        self,
+        held: TransactionalId,
+        transaction: Transaction | None,
+        partitions: set[TopicPartition],
+        groups: set[str],
+    ) -> Transaction:
+        """Add to the id's open transaction, or to a new one, and return it.
 
-    def _too_many(self) -> KafkaError:
-        return KafkaError(
-            ErrorCode.policy_violation,
-            f"a transaction may write to at most {self._max_partitions} partitions",
-        )
+        The limits are checked before a transaction begins, because one without a record would never time out.
+        """
+        count = size_bytes = 0
+        if transaction is not None:
+            partitions, groups = partitions - transaction.partitions, groups - transaction.groups
+            count, size_bytes = len(transaction.partitions), transaction.name_bytes
+        if count + len(partitions) > self._max_partitions:
+            message = f"a transaction may write to at most {self._max_partitions} partitions"
+            raise KafkaError(ErrorCode.policy_violation, message)
+        size_bytes += name_bytes(partitions, groups)
+        if size_bytes > MAX_NAMES_BYTES:
+            message = (
+                f"the names of a transaction's partitions and groups may take at most {MAX_NAMES_BYTES} bytes"
+            )
+            raise KafkaError(ErrorCode.policy_violation, message)
+        transaction = transaction or self._open.begin(held)
+        transaction.partitions |= partitions
+        transaction.groups |= groups
+        transaction.name_bytes = size_bytes
+        return transaction
 
     def verify(
         self, name: str, producer_id: int, epoch: int, partitions: Iterable[TopicPartition]
@@ -119,14 +148,7 @@ class Verification:
                     ErrorCode.invalid_txn_state, f"{what} was not added to a transaction of {name!r}"
                 )
             return transaction
-        if len(partitions) > self._max_partitions:
-            raise self._too_many()  # before a transaction begins, which would have no record and so no timeout
-        transaction = transaction or self._open.begin(held)
-        if partitions:
-            self._add(transaction, partitions)
-        else:
-            transaction.groups.add(join.name)
-        return transaction
+        return self._add(held, transaction, partitions, set() if partitions else {join.name})
 
     def _reply_when_safe(self, transaction: Transaction, reply: Reply) -> None:
         """Reply once all store writes so far are replicated, or committed if the transaction is durable (D2)."""

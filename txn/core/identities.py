@@ -175,9 +175,7 @@ class Identities:
             raise KafkaError(ErrorCode.invalid_request, "the transactional id must not be empty")
         held = self._ids.get(name)
         if held is None or (held.producer_id != producer_id and not held.was(producer_id)):
-            raise KafkaError(
-                ErrorCode.invalid_producer_id_mapping, f"{name!r} does not belong to producer {producer_id}"
-            )
+            raise wrong_producer(name, producer_id)
         if (held.producer_id, held.epoch) != (producer_id, epoch):
             raise KafkaError(ErrorCode.producer_fenced, f"{name!r} has a newer producer")
         if not aborting and self.may_have_lost(held):
@@ -410,6 +408,12 @@ class refusals:  # a class, because `contextlib.contextmanager` takes three time
             return False
         self._reply(error if isinstance(error, KafkaError) else unavailable(error))
         return True
+
+
+def wrong_producer(name: str, producer_id: int) -> KafkaError:
+    """Return the error for a request whose producer id is not that of its transactional id."""
+    message = f"{name[:MAX_NAME_BYTES]!r} does not belong to producer {producer_id}"
+    return KafkaError(ErrorCode.invalid_producer_id_mapping, message)
 
 
 def unavailable(error: Exception) -> KafkaError:

@@ -85,6 +85,8 @@ class Writer(Struct):
     """Its writes are acknowledged only when they are committed (`TransactionalId.durable`)."""
     joined: set[int | str]
     """The partitions, or the consumer groups, that it may write to."""
+    transactional_id: str
+    """Every write must name it, because clients are authorized by that name and anybody can claim a producer id."""
 
 
 class Inquiry(Struct, eq=False):
@@ -214,7 +216,7 @@ class Participant:
             return
         writer = self.writers.get(producer)
         if writer is None or writer.key < key:
-            writer = self.writers[producer] = Writer(key, response.durable, set())
+            writer = self.writers[producer] = Writer(key, response.durable, set(), request.transactional_id)
         if writer.key != key:
             pending.done(KafkaError(ErrorCode.not_leader_or_follower, _INTERRUPTED))
             return

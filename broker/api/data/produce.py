@@ -21,6 +21,7 @@ from broker.replicas.transactions.read_barrier import prepared_transactions
 from broker.replicas.view import RangesView
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
+from txn.core.identities import wrong_producer
 from txn.keys import TxnKey
 from txn.participant.participant import Writer
 from txn.participant.partition import Partition
@@ -169,8 +170,12 @@ def _append(
             return _accepted(state, partition, header, appended, append_time_ms)
         producer = header.producer_id, header.producer_epoch
         transaction = node.participants.writer(partition, producer)
-        if transaction is None or producer in call.refused_producers:
-            raise _not_joined(state, partition, producer)
+        if (
+            transaction is None
+            or transaction.transactional_id != state.transactional_id
+            or producer in call.refused_producers
+        ):
+            raise _not_joined(state, partition, producer, transaction)
         try:
             appended = log.append(
                 partition.index,
@@ -253,12 +258,16 @@ def _append_plain(
         raise
 
 
-def _not_joined(state: ProduceState, partition: Partition, producer: tuple[int, int]) -> KafkaError:
+def _not_joined(
+    state: ProduceState, partition: Partition, producer: tuple[int, int], joined: Writer | None
+) -> KafkaError:
     if state.transactional_id is None:
         return KafkaError(
             ErrorCode.transactional_id_authorization_failed,
             "a transactional batch requires a transactional id",
         )
+    if joined is not None and joined.transactional_id != state.transactional_id:
+        return wrong_producer(state.transactional_id, producer[0])
     return state.call.refused_producers.get(producer) or KafkaError(
         ErrorCode.not_leader_or_follower,
         f"the leader of {partition} or the transaction changed while the write waited for its coordinator",

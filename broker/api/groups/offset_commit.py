@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from typing import Any
 from uuid import UUID
 
-from broker.api.waits import catch_up_on_topics
+from broker.api.waits import await_deletions, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
-from txn.store import StoreFailed
+from txn.store import InvalidOperation, StoreFailed
 from wire.errors import ErrorCode
 from wire.request_types import OffsetCommitRequest
 
@@ -42,6 +42,9 @@ def handle(node: CoordinatorShard, call: Call, request: OffsetCommitRequest) -> 
         return
     try:
         lsn = node.offsets.commit(request.group_id, offsets, node.scheduler.now_ms())
+    except InvalidOperation:
+        _fail(call, request, codes, ErrorCode.invalid_commit_offset_size)
+        return
     except StoreFailed:
         _fail(call, request, codes)
         return
@@ -107,6 +110,7 @@ class CheckedOffsets:
 
 def check_offsets(node: CoordinatorShard, topics: Any) -> Steps[CheckedOffsets]:
     """Check that each partition exists and that its metadata is within the limit."""
+    yield from await_deletions(node)
     yield from catch_up_on_topics(
         node, ((topic_key(topic), one.partition_index) for topic in topics for one in topic.partitions)
     )
@@ -144,15 +148,13 @@ def refuse_all(call: Call, request: OffsetCommitRequest, code: ErrorCode) -> Non
     _answer(call, request, defaultdict(lambda: code))
 
 
-def _fail(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:
-    _answer(
-        call,
-        request,
-        {
-            at: ErrorCode.coordinator_not_available if code is ErrorCode.none else code
-            for at, code in codes.items()
-        },
-    )
+def _fail(
+    call: Call,
+    request: OffsetCommitRequest,
+    codes: Codes,
+    error: ErrorCode = ErrorCode.coordinator_not_available,
+) -> None:
+    _answer(call, request, {at: error if code is ErrorCode.none else code for at, code in codes.items()})
 
 
 def _answer(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.waits import catch_up_on_topics
+from broker.api.waits import await_deletions, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Steps, stepwise
@@ -81,6 +81,7 @@ def _winner(member: messages.Member) -> tuple[str, int, int]:
 
 
 def _offsets(node: CoordinatorShard, request: messages.Commit) -> Steps[dict[str, dict[PartitionId, Offset]]]:
+    yield from await_deletions(node)
     yield from catch_up_on_topics(node, ((one.topic, one.partition) for one in request.offsets))
     by_group: dict[str, dict[PartitionId, Offset]] = {}
     for one in request.offsets:

@@ -6,12 +6,11 @@ from functools import partial
 
 from broker.api.groups.offset_commit import CheckedOffsets, Codes, check_offsets, empty_group_error
 from broker.api.transactions.txn_errors import code_for
-from broker.api.waits import result_of
+from broker.api.waits import pause, result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
-from broker.net.pacing import Step
+from txn.core.identities import wrong_producer
 from txn.keys import TxnKey
-from txn.retry import AGAIN_MS
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import TxnOffsetCommitRequest
 
@@ -59,6 +58,9 @@ def _commit(
                 reply(error)
                 return
             continue
+        if writer.transactional_id != name:
+            reply(wrong_producer(name, request.producer_id))
+            return
         if joined not in (None, writer.key):
             reply(
                 KafkaError(
@@ -72,7 +74,7 @@ def _commit(
             asked |= holders
             yield from result_of(partial(participant.settle, holders))
         elif not node.store.takes():
-            yield partial(_pause, node)
+            yield pause(node)
         else:
             break
     if not holders:
@@ -86,10 +88,6 @@ def _commit(
         pending.when_ended(
             [joined, *holders], lambda: call.run(_commit(node, call, request, checked, joined))
         )
-
-
-def _pause(node: CoordinatorShard, resume: Step) -> None:
-    node.scheduler.call_later(AGAIN_MS, resume)
 
 
 def _validate(

@@ -83,6 +83,8 @@ class PeerDirectory:
         """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
         self.disk_full: set[int] = set()
         """Nodes whose last heartbeat said that their disk is full."""
+        self.deletion_lsn = 0
+        """The highest `NodeHeartbeat.deletion_lsn` of any member."""
         self.hints: Mapping[int, str] = {}
         """Addresses stored by an earlier process, for use until the metadata has been applied."""
         self._rpc = rpc
@@ -151,6 +153,9 @@ class PeerDirectory:
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
         self._leaders_digests[node] = heartbeat.leaders_digest
         self._empty.pop(node, None)
+        # The indexes of a fenced node belong to another history.
+        if heartbeat.deletion_lsn > self.deletion_lsn and node in (self._members() or ()):
+            self.deletion_lsn = heartbeat.deletion_lsn
 
     def mark_empty(self, node: int) -> None:
         self._empty[node] = self._scheduler.monotonic_ms()

@@ -17,6 +17,7 @@ from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.payloads import LossTerms
+from txn.core.identities import MAX_NAME_BYTES, wrong_producer
 from txn.keys import TxnKey
 from txn.messages import Scope
 from txn.participant.participant import Inquiry, Participant, Producer, Writer, Written
@@ -178,7 +179,7 @@ class RangeParticipants:
         """Join the open transaction of the transactional id `name` for these writes.
 
         Args:
-            refused: Receives the error for each producer that may not write.
+            refused: Receives the error for each producer that may not write. As in Kafka, a request has one producer.
             done: Called once, in a later event-loop iteration.
             implicit: Transactions v2 (KIP-890): the write itself adds the partitions.
 
@@ -187,11 +188,17 @@ class RangeParticipants:
         """
         joins = []
         for (log, producer), partitions in unjoined.items():
+            # Each Join repeats the name, so made-up producers could turn one request into gigabytes between nodes.
+            if (joins and producer != joins[0][1]) or len(name) > MAX_NAME_BYTES:
+                refused[producer] = wrong_producer(name[:100], producer[0])
+                continue
             participant = self._by_log.get(log) or self.of(partitions[0])
             if participant is None:
                 return False
             joins.append((participant, producer, partitions))
         waiting = len(joins)
+        if not waiting:
+            self._scheduler.call_soon(done)
 
         def answered(producer: Producer, error: KafkaError | None) -> None:
             nonlocal waiting

@@ -212,7 +212,7 @@ class ChainWriter(RangeChain, ABC):
             return not (has_records and error.errno in NO_SPACE)
         return True
 
-    def _grow(self, needed: int, *, replicating: bool = False) -> None:
+    def _grow(self, needed: int, *, replicating: bool = False, is_internal: bool = False) -> None:
         """Reserve `needed` bytes in the active segment, if the disk guard allows it. Raises OSError."""
         reserve = partial(self._active.reserve, needed, self.config)
         guard = self._hooks.disk_guard
@@ -220,7 +220,8 @@ class ChainWriter(RangeChain, ABC):
             reserve()
         else:
             size_bytes = self._active.growth(needed, self.config)
-            guard.grow(size_bytes, reserve, replicating=replicating, is_internal=self.config.is_internal)
+            is_internal |= self.config.is_internal
+            guard.grow(size_bytes, reserve, replicating=replicating, is_internal=is_internal)
 
     def _write_entries(self, entries: Sequence[Unwritten], term: int) -> None:
         """Write entries of `term` to the active segment with one system call. Raises OSError."""

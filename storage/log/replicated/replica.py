@@ -70,6 +70,8 @@ from wire.records.batch import LOG_OVERHEAD, BatchHeader, pack_assigned
 
 _FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 _REST_AT: Final = BATCH_AT + ASSIGNED_BYTES
+CLOSING_ITEM_BYTES: Final = 96
+"""At least what one transaction or one loss term adds to the log, even in an entry of its own."""
 RETRY_FRACTION: Final = 8
 """A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
 MAX_DEFERRED_BYTES: Final = 64 << 10
@@ -284,13 +286,13 @@ class RangeReplica(ChainWriter):
         self.appended_lsn = lsn = lsn + 1
         return Appended(base_offset, end_offset - 1, lsn, False)
 
-    def _reserve(self, needed: int) -> None:
+    def _reserve(self, needed: int, *, is_internal: bool = False) -> None:
         if needed > MAX_SEGMENT_BYTES:
             raise KafkaError(
                 ErrorCode.kafka_storage_error, f"{self._active.path} is full and cannot be rolled"
             )
         try:
-            self._grow(needed)
+            self._grow(needed, is_internal=is_internal)
         except OSError as error:
             raise KafkaError(
                 ErrorCode.kafka_storage_error, f"{self._active.path} cannot grow: {error}"
@@ -298,21 +300,26 @@ class RangeReplica(ChainWriter):
 
     def prepare(self, keys: Collection[TxnKey], loss_terms: LossTerms) -> int:
         """Append a Prepare entry, have it flushed and return its position. Once committed, it holds the vote."""
-        self._before_closing(bool(keys), needs_flush=True)
+        self._before_closing(len(keys) and len(keys) + len(loss_terms), needs_flush=True)
         self._closing.queue_prepare(keys, loss_terms)
         return self.appended_lsn
 
     def resolve(self, committed: Collection[TxnKey], aborted: Collection[TxnKey]) -> int:
         """Append an Outcomes entry and return its position. An abort is flushed at once, as readers wait for it."""
-        self._before_closing(bool(committed or aborted), needs_flush=bool(aborted))
+        self._before_closing(len(committed) + len(aborted), needs_flush=bool(aborted))
         self._closing.queue_outcomes(committed, committed=True)
         self._closing.queue_outcomes(aborted, committed=False)
         return self.appended_lsn
 
-    def _before_closing(self, has_keys: bool, *, needs_flush: bool) -> None:
+    def _before_closing(self, items: int, *, needs_flush: bool) -> None:
         if not self.leads or self.is_held or self._retired_at:
             raise self._not_appendable()
-        if has_keys:
+        if items:
+            # Without space the write would fail the replica, and its readers with it. The coordinator asks again.
+            queued_bytes = self._queued_bytes + items * CLOSING_ITEM_BYTES
+            if self._active.end + queued_bytes > self._active.allocated:
+                self._reserve(self._active.end + queued_bytes, is_internal=True)
+            self._queued_bytes = queued_bytes
             if self.appended_lsn == self._written_lsn:
                 self._scheduler.call_soon(self._write_out)
             self.appended_lsn += 1

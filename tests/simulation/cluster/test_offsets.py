@@ -394,6 +394,30 @@ def test_recreated_topic_inherits_no_offsets_on_a_node_that_is_behind():
     assert scene.fetch() == -1
 
 
+def test_commit_for_a_recreated_topic_is_kept_by_a_node_that_has_missed_the_deletion():
+    scene = Scene()
+    cluster = scene.cluster
+    controller = cluster.controller().node_id
+    behind = next(node for node in cluster.names if node != controller)
+    cluster.move_coordinator(scene.group, behind)
+    cluster.lost = lambda node, group, message: (
+        group == METADATA_GROUP and behind in (message.source, message.target)
+    )
+    old_id = cluster.controller().topics.get("t").id
+    assert cluster.ask(controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000) is not None
+    topic = {"name": "t", "num_partitions": 2, "replication_factor": 1}
+    cluster.send(controller, ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=0)
+    cluster.advance(500)
+    assert cluster.controller().topics.get("t").id != old_id == cluster.members[behind].topics.get("t").id
+    client = cluster.client(behind)
+    request = client.send(ApiKey.OFFSET_COMMIT, 8, group_id=scene.group, topics=topics(0, 3))
+    cluster.advance(500)
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: request in client.answers)
+    assert client.answers[request].topics[0].partitions[0].error_code is OK
+    assert scene.fetch() == 3
+
+
 def test_offsets_of_a_deleted_topic_are_removed_from_the_store():
     cluster = SimRanges(1, offsets_retention_check_interval_ms=2_000)
     cluster.create_topic("t", 1)
