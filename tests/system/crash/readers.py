@@ -18,6 +18,11 @@ from tests.simulation.history import ClientEvent, FinalEnds, FinalOffset, FinalR
 from tests.system.crash.clients import RDKAFKA
 
 CALL_TIMEOUT_S = 10.0
+LEADER_CHANGED = (
+    KafkaError.FENCED_LEADER_EPOCH,
+    KafkaError.NOT_LEADER_FOR_PARTITION,
+    KafkaError.OFFSET_NOT_AVAILABLE,
+)
 
 
 def create_topics(address: str, partitions: dict[str, int]) -> None:
@@ -92,8 +97,8 @@ def read_ends(address: str, partitions: list[Partition], *, settle_s: float) -> 
             try:
                 return {(p.topic, p.partition): answer.result().offset for p, answer in answers.items()}
             except KafkaException as error:
-                # A split or merge raises the leader epoch, and the admin client does not retry by itself.
-                if error.args[0].code() != KafkaError.FENCED_LEADER_EPOCH or time.monotonic() > give_up:
+                # A split or merge elects new leaders, and the admin client does not retry by itself.
+                if error.args[0].code() not in LEADER_CHANGED or time.monotonic() > give_up:
                     raise
 
     deadline = time.monotonic() + settle_s
