@@ -26,7 +26,7 @@ class ResizingWorld(World):
         super().__init__(seed)
         self.checker = Mock(spec=Checker)
         self.shrinks = True
-        self.counts |= {"grown": 0, "written alone": 0, "crashed alone": 0}
+        self.counts |= {"grown": 0, "written alone": 0, "sole voter crashed": 0}
         self._resize()
 
     def _watch(self, node, raft):
@@ -52,7 +52,7 @@ class ResizingWorld(World):
         node.host.received(node.range.group.number, message)
 
     def power_cut(self, node, keep="random"):
-        self.counts["crashed alone"] += node.awake and node.raft.is_alone
+        self.counts["sole voter crashed"] += node.awake and node.raft.membership.voters == {node.name}
         super().power_cut(node, keep)
 
     def _resize(self):
@@ -60,9 +60,16 @@ class ResizingWorld(World):
         for node in self.leaders():
             if node.clock.paused_until <= self.now and (change := self._next_change(node)):
                 was_alone = node.raft.is_alone
+                if was_alone and self.faulty and self.rng.random() < 0.2:
+                    self.later(self.rng.random() * 4, self._cut_briefly, node)
                 with suppress(NotLeader, NotNow, ChangeRefused, GroupFailed):
                     node.range.group.change_members(change, lambda error: None)
                     self.counts["grown"] += was_alone
+
+    def _cut_briefly(self, node):
+        if self.faulty:
+            self.power_cut(node)
+            self.restart(node)
 
     def _next_change(self, node):
         members = node.raft.membership
@@ -103,7 +110,7 @@ def test_nothing_acknowledged_is_lost_while_a_group_shrinks_to_one_and_grows() -
     print(counts)
     assert counts["grown"] > 2 * SEEDS
     assert counts["written alone"] > 20 * SEEDS
-    assert counts["crashed alone"] > SEEDS // 4
+    assert counts["sole voter crashed"] > SEEDS // 4
 
 
 def test_a_leader_that_stays_alone_after_growing_is_found() -> None:
@@ -119,5 +126,6 @@ def test_a_leader_that_stays_alone_after_growing_is_found() -> None:
         for seed in range(SEEDS):
             ResizingWorld(seed).live_through(1200)
 
-    with patch.object(Raft, "change_members", stays_alone), pytest.raises(AssertionError):
+    with patch.object(Raft, "change_members", stays_alone), pytest.raises(AssertionError) as found:
         search()
+    print(found.value)

@@ -91,7 +91,7 @@ def test_scripted_workload_covers_all_cases() -> None:
     scripted_life(owner)
     assert len(owner.log.segments) == 2
     assert owner.sealed
-    assert owner.disk.flushes[f"{DIRECTORY}/{segment_name(1)[:-4]}.ckpt.tmp"] >= 1
+    assert owner.disk.flushes[f"{DIRECTORY}/{segment_name(1)[:-4]}.ckpt.tmp"] == 1
     assert owner.promised == [log.end_offset for log in map(owner.log.partition, range(3))]
 
 
