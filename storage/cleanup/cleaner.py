@@ -22,7 +22,7 @@ Log = TypeVar("Log", bound=CleanupLog)
 
 
 class Publisher(Protocol[Log]):
-    """The part of cleaning that differs between a single broker and a cluster: how new files replace old ones."""
+    """How new files replace old ones."""
 
     def logs(self) -> Iterable[Log]:
         """Return all logs on this node."""

@@ -1,7 +1,6 @@
 """The view of a log that retention, compaction and the sidecar writers share.
 
-A single broker implements `CleanupLog` for a whole topic, and a cluster node for one replica of a range. In both
-cases the log is the set of segments in one directory.
+A `CleanupLog` is one replica of a range: the set of segments in one directory.
 
 An *extent* is what one partition has in one segment, described by a `PartitionIndex`. It corresponds to a Kafka log
 segment, and it is the unit in which retention and compaction decide.

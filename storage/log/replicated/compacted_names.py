@@ -1,6 +1,6 @@
 """The `compacted` file, which records the current generation of each compacted segment of a replica.
 
-A single broker keeps this in its layout, but replicas compact independently. A segment that is not listed has
+Replicas compact independently. A segment that is not listed has
 generation 0 or, if it is inherited, the generation in `ancestors`. The file is replaced atomically and protected by
 a CRC.
 

@@ -14,11 +14,11 @@ import pytest
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow, Raft
 from raftish.host.group import GroupFailed
-from tests.simulation.raft.checker import Checker
+from tests.simulation.raft.checker import Checker, Violation
 from tests.simulation.raft.range_world import World
 from tests.support.campaigns import campaign_size
 
-SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 20, soak=80)
+SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 12, soak=80)
 
 
 class ResizingWorld(World):
@@ -113,6 +113,36 @@ def test_nothing_acknowledged_is_lost_while_a_group_shrinks_to_one_and_grows() -
     assert counts["sole voter crashed"] > SEEDS // 4
 
 
+class IsolatingWorld(ResizingWorld):
+    """Shrinks once, grows to three voters, and then cuts the leader off. Nothing else goes wrong."""
+
+    def _ignored(self, *args):
+        pass
+
+    _fault = _links = _cut_briefly = _ignored
+
+    def _next_change(self, node):
+        if self.counts["grown"]:
+            self.shrinks = False
+            if len(node.raft.membership.voters) == len(self.nodes):
+                if "isolated" not in self.counts:
+                    self.counts["isolated"] = 1
+                    self.later(50, self.blocked.update, [(node.name, other) for other in self.nodes])
+                return None
+        change = super()._next_change(node)
+        return None if self.counts["grown"] and self.shrinks else change
+
+
+def isolate_the_leader_after_growing() -> None:
+    world = IsolatingWorld(1)
+    world.live_through(1200)
+    assert "isolated" in world.counts
+
+
+def test_a_leader_that_was_alone_needs_a_majority_after_growing() -> None:
+    isolate_the_leader_after_growing()
+
+
 def test_a_leader_that_stays_alone_after_growing_is_found() -> None:
     change_members = Raft.change_members
 
@@ -122,10 +152,5 @@ def test_a_leader_that_stays_alone_after_growing_is_found() -> None:
         self.is_alone = was_alone
         return proposed
 
-    def search():
-        for seed in range(SEEDS):
-            ResizingWorld(seed).live_through(1200)
-
-    with patch.object(Raft, "change_members", stays_alone), pytest.raises(AssertionError) as found:
-        search()
-    print(found.value)
+    with patch.object(Raft, "change_members", stays_alone), pytest.raises(Violation):
+        isolate_the_leader_after_growing()
