@@ -49,7 +49,7 @@ class ClusterLoad:
             cluster = self._cluster = sim_ranges.SimRanges(1, nodes=nodes, segment_bytes=1 << 30)
         cluster.link_delay_ms = lambda: 1
         cluster.run_until(lambda: cluster.serving_shards() is not None)
-        cluster.create_topic("t", partitions)
+        self.create_topic(partitions)
         cluster.whole()
         cluster.advance(1 - cluster.scheduler._now_ms % 1)
         self._leaders = [cluster.leader("t", partition)[0] for partition in range(partitions)]
@@ -61,6 +61,9 @@ class ClusterLoad:
         cluster.lost = self._count
         for member in cluster.members.values():
             member.received_beats = partial(self._count_datagram, member.received_beats)
+
+    def create_topic(self, partitions: int) -> None:
+        self._cluster.create_topic("t", partitions)
 
     def connect(self, node: int) -> SimClient:
         return self._cluster.client(node)

@@ -12,13 +12,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from tests.simulation.admin.deployment import new_topic
 from tests.support.sim.node import SimClient
 from tests.system.bench.cluster_load import ClusterLoad
 from tests.system.bench.counts import ROOT, WARM_UP, count
+from wire.apis import ApiKey
 
 NODE_COUNTS = (3, 5, 9)
 PRODUCERS_PER_NODE = 6
-TRANSACTIONS_PER_NODE = 24
+TRACED_PER_NODE = 24
+"""Counting instructions is slow, so it covers only the last of the transactions."""
+TRANSACTIONS_PER_NODE = 120
+"""These take about 250 ms, which includes background work such as resolution."""
 IMAGE = ROOT / "docs/images/scale-out.png"
 
 
@@ -48,6 +53,13 @@ class AttributedLoad(ClusterLoad):
             member.received = partial(self._run_on, node, member.received)
             member.received_beats = partial(self._run_on, node, member.received_beats)
 
+    def create_topic(self, partitions: int) -> None:
+        """Let each node lead one range from the start. Placement would need its cooldown of 30 s to get there."""
+        nodes = len(self._cluster.names)
+        assignment = [[(index // 2 + step) % nodes for step in range(3)] for index in range(partitions)]
+        client = self._cluster.client(self._cluster.controller().node_id)
+        client.ask(ApiKey.CREATE_TOPICS, 7, topics=[new_topic("t", assignment=assignment)], timeout=30_000)
+
     def connect(self, node: int) -> SimClient:
         client = super().connect(node)
         client.send = partial(self._run_on, node, client.send)
@@ -62,10 +74,12 @@ class AttributedLoad(ClusterLoad):
 
 
 def measure(nodes: int) -> Result:
-    load, times = AttributedLoad(nodes), TRANSACTIONS_PER_NODE * nodes
+    load, times, transactions = AttributedLoad(nodes), TRACED_PER_NODE * nodes, TRANSACTIONS_PER_NODE * nodes
+    for _ in range(transactions - times - WARM_UP):
+        load.transact()
     total = count(load.transact, times, on_instruction=load.count_instruction).total()
     shares = [load.instructions[node] * nodes / total for node in range(nodes)]
-    return Result(total / times, load.messages.total() / (WARM_UP + times), shares)
+    return Result(total / times, load.messages.total() / transactions, shares)
 
 
 def plot(results: dict[int, Result]) -> None:
