@@ -132,7 +132,6 @@ def test_planted_policy_that_ignores_a_down_node_is_detected():
 def while_reports_are_lost(ms=12_000):
     """Keep four ranges too busy to be merged, while the controller discards their load reports."""
     cluster, writers = world(74)
-    assert layout(cluster, "split", "t", at=(1,)).changed
     quiet = Policy(
         merge_bytes_per_s=POLICY.merge_bytes_per_s,
         merge_cooldown_ms=6000,
@@ -140,6 +139,7 @@ def while_reports_are_lost(ms=12_000):
         split_flush_bytes_per_s=1e12,
     )
     with mock.patch.object(Loads, "apply", return_value=True), mock.patch.object(loads, "POLICY", quiet):
+        assert layout(cluster, "split", "t", at=(1,)).changed
         write_for(cluster, writers, ms)
         return cluster, writers, actions(cluster)
 
