@@ -25,6 +25,7 @@ class ReplicaState(Protocol):
     commit: int
     liveness: NodeLiveness | None
     has_offered_quiescence: bool
+    announces_commits: bool
     is_alone: bool
 
     @property

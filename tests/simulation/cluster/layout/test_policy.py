@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from broker.controller.balancing import UNKNOWN
 from broker.metadata import succession
 from broker.metadata.layout_policy import Policy
 from broker.peers.ranges import Load, LoadReport
@@ -132,6 +133,7 @@ def test_planted_policy_that_ignores_a_down_node_is_detected():
 def while_reports_are_lost(ms=12_000):
     """Keep four ranges too busy to be merged, while the controller discards their load reports."""
     cluster, writers = world(74)
+    assert layout(cluster, "split", "t", at=(1,)).changed
     quiet = Policy(
         merge_bytes_per_s=POLICY.merge_bytes_per_s,
         merge_cooldown_ms=6000,
@@ -139,15 +141,15 @@ def while_reports_are_lost(ms=12_000):
         split_flush_bytes_per_s=1e12,
     )
     with mock.patch.object(Loads, "apply", return_value=True), mock.patch.object(loads, "POLICY", quiet):
-        assert layout(cluster, "split", "t", at=(1,)).changed
         write_for(cluster, writers, ms)
-        return cluster, writers, actions(cluster)
+    return cluster, writers
 
 
 def test_range_without_load_reports_is_not_treated_as_idle():
-    cluster, writers, advised = while_reports_are_lost()
+    cluster, writers = while_reports_are_lost()
     assert len(spans(cluster, "t")) == 4
-    assert advised == [("none", 0, 5)]
+    assert actions(cluster) == [("none", *span) for span in spans(cluster, "t")]
+    assert {one.reason for one in layout(cluster, "show", "t").advice} == {UNKNOWN}
     cluster.advance(45_000)
     assert len(spans(cluster, "t")) == 3
     check(cluster, writers)
@@ -160,7 +162,7 @@ def test_planted_treatment_of_missing_reports_as_idle_is_detected():
         return of(self, group, leader) or (Load(), 0)
 
     with mock.patch.object(Loads, "of", mutant):
-        cluster, _, _ = while_reports_are_lost()
+        cluster, _ = while_reports_are_lost()
         assert len(spans(cluster, "t")) == 3
 
 
