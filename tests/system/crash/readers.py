@@ -100,6 +100,7 @@ def read_ends(address: str, partitions: list[Partition], *, settle_s: float) -> 
                 # A split or merge elects new leaders, and the admin client does not retry by itself.
                 if error.args[0].code() not in LEADER_CHANGED or time.monotonic() > give_up:
                     raise
+                admin.list_topics(timeout=CALL_TIMEOUT_S)  # It would use the cached leader epochs again.
 
     deadline = time.monotonic() + settle_s
     while True:
