@@ -103,6 +103,8 @@ class Vote(_Message, frozen=True, tag=5):
     joined_id: int
     joined_term: int
     loss_term: int
+    span: tuple[int, int] | None = None
+    """The first and last partition of a voter that is a successor of the joined range."""
 
 
 class Committed(_Message, frozen=True, tag=6):
@@ -127,6 +129,8 @@ class Resolved(_Message, frozen=True, tag=8):
     shard: int
     participant: int
     keys: list[TxnKey]
+    span: tuple[bytes, int, int] | None = None
+    """The participant's topic id, and its first and last partition."""
 
 
 class Query(_Message, frozen=True, tag=9):

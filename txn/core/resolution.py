@@ -20,7 +20,7 @@ from msgspec import Struct
 
 from storage.io.clock import Scheduler, Timer
 from txn import keys
-from txn.core.routes import LOST, Routes
+from txn.core.routes import LOST, Routes, still_needed
 from txn.messages import MAX_DEFERRED_PERIODS, RETRY_MS, Committed, Resolve, Resolved
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import State, Transaction
@@ -40,6 +40,8 @@ class _Resolving(Struct, eq=False):
     """The participants that have committed the outcome."""
     passes: int = 0
     """Since `Resolve` was last sent."""
+    spans: tuple[tuple[bytes, int, int], ...] = ()
+    """`Resolved.span` of those participants."""
 
 
 class Resolution:
@@ -133,6 +135,8 @@ class Resolution:
         for key in message.keys:
             resolving = self._resolving.get(key)
             if resolving is not None:
+                if message.span is not None and message.participant not in resolving.answered:
+                    resolving.spans += (message.span,)
                 resolving.answered.add(message.participant)
                 if resolving.answered.issuperset(resolving.transaction.joined) or self._is_resolved(
                     resolving
@@ -153,6 +157,9 @@ class Resolution:
             if joined.id not in answered:
                 located = self._routes.locate(joined)
                 is_complete &= located is not None
+                if located and joined.id not in located:
+                    spans = [span[1:] for span in resolving.spans if span[0] == joined.topic_id]
+                    located = still_needed(self._routes, joined, located, spans)
                 found += [one for one in located or () if one != LOST and one not in answered]
         return found, is_complete
 

@@ -14,7 +14,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.identities import unavailable
-from txn.core.routes import LOST, Routes
+from txn.core.routes import LOST, Routes, still_needed
 from txn.messages import RETRY_MS, Prepare, Scope, Vote
 from txn.retry import apply_with_retry
 from txn.store import MetaStore, Put
@@ -29,8 +29,8 @@ class _Ballot(Struct, eq=False):
     """The joined participants whose votes are incomplete."""
     records: int = 1
     """How many writes to the store have yet to be committed."""
-    partial_votes: frozenset[tuple[int, int]] = frozenset()
-    """(joined range, successor) for each successor that has voted yes."""
+    partial_votes: frozenset[tuple[int, tuple[int, int]]] = frozenset()
+    """(joined range, the successor's partitions) for each successor that has voted yes."""
     is_overdue: bool = False
 
 
@@ -77,9 +77,11 @@ class Votes:
             for voter in unheard:
                 self._routes.send(Prepare(voter, ballot.transaction.key, joined))
 
-    @staticmethod
-    def _unheard(ballot: _Ballot, joined: Scope, voters: Sequence[int]) -> list[int]:
-        return [one for one in voters if one != LOST and (joined.id, one) not in ballot.partial_votes]
+    def _unheard(self, ballot: _Ballot, joined: Scope, voters: Sequence[int]) -> list[int]:
+        if ballot.partial_votes:
+            spans = [span for joined_id, span in ballot.partial_votes if joined_id == joined.id]
+            voters = still_needed(self._routes, joined, voters, spans)
+        return [one for one in voters if one != LOST]
 
     # fault point: votes.count
     def on_vote(self, vote: Vote) -> None:
@@ -96,8 +98,8 @@ class Votes:
             self._finish(ballot, _lost_writes())
         elif vote.voter == joined.id:
             self._complete(ballot, joined.id)
-        else:
-            ballot.partial_votes |= {(joined.id, vote.voter)}
+        elif vote.span is not None:
+            ballot.partial_votes |= {(joined.id, vote.span)}
             voters = self._routes.locate(joined)
             if voters and LOST not in voters and not self._unheard(ballot, joined, voters):
                 self._complete(ballot, joined.id)

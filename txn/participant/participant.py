@@ -275,7 +275,9 @@ class Participant:
         key, joined = request.key, request.joined
         loss_term = self._log.vote(key, joined)
         if loss_term is not None:
-            reply(Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, loss_term))
+            scope = self.scope
+            span = (scope.first, scope.last) if scope.id != joined.id else None
+            reply(Vote(shard_of_seq(key[2]), scope.id, key, joined.id, joined.term, loss_term, span))
         return loss_term is not None
 
     # Outcomes.
@@ -316,7 +318,9 @@ class Participant:
         if aborted:
             self._decided(aborted)
         for request, reply in resolves:
-            reply(Resolved(request.shard, self.scope.id, request.committed + request.aborted))
+            reply(
+                Resolved(request.shard, self.scope.id, request.committed + request.aborted, self.scope[1:4])
+            )
 
     # Reads and orphans.
 

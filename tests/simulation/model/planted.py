@@ -25,7 +25,15 @@ def votes_when_replicated():
     def mutant(self, request, reply):
         prepare(self, request, reply)
         key, joined = request.key, request.joined
-        vote = Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, self._log.loss_term())
+        vote = Vote(
+            shard_of_seq(key[2]),
+            self.scope.id,
+            key,
+            joined.id,
+            joined.term,
+            self._log.loss_term(),
+            self.scope[2:4],
+        )
         self._log.replica.when_replicated(lambda _: reply(vote))
 
     return patch.object(*fault_point("participant.prepare"), mutant)

@@ -27,7 +27,17 @@ def votes_before_prepare_is_committed():
     def mutant(self, request, reply):
         prepare(self, request, reply)
         key, joined = request.key, request.joined
-        reply(Vote(shard_of_seq(key[2]), self.scope.id, key, joined.id, joined.term, self._log.loss_term()))
+        reply(
+            Vote(
+                shard_of_seq(key[2]),
+                self.scope.id,
+                key,
+                joined.id,
+                joined.term,
+                self._log.loss_term(),
+                self.scope[2:4],
+            )
+        )
 
     return patch.object(*fault_point("participant.prepare"), mutant)
 
@@ -128,7 +138,7 @@ def confirms_outcomes_before_they_are_committed():
         resolves = self._resolves
         write_outcomes(self)
         for request, reply in resolves:
-            reply(Resolved(request.shard, self.scope.id, request.committed))
+            reply(Resolved(request.shard, self.scope.id, request.committed, self.scope[1:4]))
 
     return patch.object(*fault_point("participant.write-outcomes"), mutant)
 
