@@ -185,8 +185,11 @@ class RangesView:
         if record.base_term:
             if self._never_had_a_leader(group):
                 return group in self._replica_manager.hosted
-            if self.of_group(group).leader not in (NO_NODE, self.node_id):
+            leader = self.of_group(group).leader
+            if leader not in (NO_NODE, self.node_id):
                 return False
+            if leader == self.node_id and not self.leads(partition):
+                return group in self._replica_manager.hosted  # Raft has won, and has yet to tell the replica.
         return bool(getattr(partition.log, "is_retiring", False)) and self.leads(partition)
 
     def awaits_successor(self, partition: Partition) -> bool:

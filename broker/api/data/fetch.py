@@ -231,6 +231,9 @@ class _Fetch:
         self._is_reading, self._is_stale = True, False
         if self._session is not None:
             yield from self._select_active(self._session)
+        if self._reader.is_unsure and self._reader.current is not None:
+            # A new leadership, such as that of a split's child, has yet to pass the read barrier.
+            yield from self._reader.current.for_fetch(self._partitions())
         results, size, final = yield from self._read()
         if self._is_expired or (not self._reader.is_unsure and (final or size >= self._min_bytes)):
             self._stop()

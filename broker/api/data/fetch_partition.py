@@ -105,6 +105,8 @@ class PartitionReader:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition)
             leads = self._view.leads(partition)
             if not self.rack and not leads:
+                if self._node.topics.changing and self._view.is_held_for_split_or_merge(partition):
+                    self.is_unsure = True  # This node may be about to lead the partition's new range.
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
             if leads and not self._view.has_committed_in_term(partition):

@@ -25,7 +25,14 @@ from tests.support.sim.layout import (
     topic_directories,
 )
 from tests.support.sim.node import SimNode, batch
-from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
+from tests.support.sim.producer import (
+    Producer,
+    create_topic,
+    fetch_fields,
+    list_offset,
+    produce_fields,
+    read_all,
+)
 from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -154,7 +161,7 @@ def test_a_commit_over_parents_and_children_costs_one_flush_delay() -> None:
     assert contents(world) == [[b"before", b"after"]] * PARTITIONS
 
 
-@pytest.mark.parametrize("turn", range(0, 72, 2))
+@pytest.mark.parametrize("turn", range(0, 96, 3))
 def test_a_producer_that_meets_a_change_is_delayed_and_gets_no_error(turn: int) -> None:
     """The write waits while the parent ends, the children are recorded and created, and elect their leaders."""
     world = world_with_topic(flush_linger_ms=60_000)
@@ -179,7 +186,19 @@ def test_a_producer_that_meets_a_change_is_delayed_and_gets_no_error(turn: int) 
     ]
 
 
-TURNS = 72
+def test_a_fetch_that_waits_through_a_split_reports_its_last_stable_offset() -> None:
+    world = world_with_topic()
+    producer = Producer(world.client(), "p")
+    producer.init()
+    producer.send("t", {0: [b"open"]})
+    client = world.client()
+    number = client.send(ApiKey.FETCH, 11, **fetch_fields("t", 0, max_wait_ms=500))
+    start_split(world, 3).done()
+    (answer,) = client.wait(number).responses[0].partitions
+    assert (answer.error_code, answer.last_stable_offset, answer.high_watermark) == (ErrorCode.none, 0, 1)
+
+
+TURNS = 96
 
 
 @pytest.mark.parametrize("change", ["split", "merge"])

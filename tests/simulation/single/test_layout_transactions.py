@@ -8,6 +8,7 @@ all acknowledged data is present and each transaction is atomic.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 
 import pytest
 
@@ -188,33 +189,28 @@ def played(story: Story, cut_at: int) -> bool:
     return False
 
 
+@cache
 def changes_of_the_disk() -> int:
+    """Count the disk operations of the whole scenario."""
     story = Story(v2=True, first_commits=True)
     before = story.world.disk.changes
     assert not played(story, 1 << 40)
     return story.world.disk.changes - before
 
 
-CUTS = 700
-"""An upper bound for the scenario's disk operations."""
 PARTS = 4
 """The number of slices per test. A kill loses less than a power cut, so it tries every eighth operation."""
 
 
-def test_the_crash_tests_cover_the_whole_scenario() -> None:
-    total = changes_of_the_disk()
-    assert CUTS - 60 < total < CUTS, total
-
-
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_kill_at_every_eighth_disk_operation(part: int) -> None:
-    for cut_at in range(1 + 8 * part, CUTS, 8 * PARTS):
+    for cut_at in range(1 + 8 * part, changes_of_the_disk() + 1, 8 * PARTS):
         tell_of_a_kill(cut_at, v2=cut_at % 16 == 1, first_commits=cut_at % 64 < 32)
 
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_power_cut_at_every_disk_operation(part: int) -> None:
-    for cut_at in range(1 + part, CUTS, PARTS):
+    for cut_at in range(1 + part, changes_of_the_disk() + 1, PARTS):
         keep = ("none", "sectors", "prefix", "all")[cut_at // PARTS % 4]
         tell_of_a_power_cut(cut_at, keep, v2=cut_at % 2 == 1, first_commits=cut_at % 4 < 2)
 
