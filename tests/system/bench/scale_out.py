@@ -12,6 +12,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple
 
+from broker.peers.transactions import TransactionMessages
 from tests.simulation.admin.deployment import new_topic
 from tests.support.sim.node import SimClient
 from tests.system.bench.cluster_load import ClusterLoad
@@ -28,10 +29,12 @@ IMAGE = ROOT / "docs/images/scale-out.png"
 
 
 class Result(NamedTuple):
-    """`instructions` and `messages` are per transaction. `shares` is each node's work relative to the mean."""
+    """The counts are per transaction. `shares` is each node's work relative to the mean."""
 
     instructions: float
     messages: float
+    commit_messages: float
+    """The part of `messages` that passes between coordinators and participants."""
     shares: list[float]
 
 
@@ -79,7 +82,8 @@ def measure(nodes: int) -> Result:
         load.transact()
     total = count(load.transact, times, on_instruction=load.count_instruction).total()
     shares = [load.instructions[node] * nodes / total for node in range(nodes)]
-    return Result(total / times, load.messages.total() / transactions, shares)
+    commit_messages = load.messages[TransactionMessages.__name__]
+    return Result(total / times, load.messages.total() / transactions, commit_messages / transactions, shares)
 
 
 def plot(results: dict[int, Result]) -> None:
