@@ -16,6 +16,7 @@ from broker.peers.ranges import AllLeaders
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory
+from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.host.group import Group
 from raftish.net.envelope import PeerMessage
@@ -34,6 +35,7 @@ class LocalNode(Protocol):
 
     rpc: RpcEndpoint
     metadata: MetadataGroup
+    topics: RangeTopics
     view: RangesView
 
     @property

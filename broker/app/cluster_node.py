@@ -205,7 +205,7 @@ class ClusterNode:
             raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
         self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self._controller_id)
         self.leaders = Leaders()
-        self.topics = RangeTopics(config, self._replica_of)
+        self.topics: RangeTopics = RangeTopics(config, self._replica_of)
         self.replica_manager = ReplicaManager(
             node_id,
             disk,

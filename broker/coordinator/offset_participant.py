@@ -16,7 +16,7 @@ from broker.peers.transactions import Ack, Refused
 from raftish.net.rpc import Respond
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.core.identities import Reply, unavailable
+from txn.core.identities import MAX_NAME_BYTES, Reply, unavailable, wrong_producer
 from txn.core.stats import TransactionStats
 from txn.keys import TxnKey
 from txn.messages import Scope, SendToCoordinator
@@ -26,6 +26,13 @@ from wire.errors import ErrorCode, KafkaError
 
 SETTLE_MS: Final = 2_000
 """How long a request waits for another shard to tell the outcome of a transaction."""
+
+
+def group_id_too_long() -> KafkaError:
+    """Return the error for a transactional offset commit whose group id is longer than `MAX_NAME_BYTES`."""
+    return KafkaError(
+        ErrorCode.invalid_commit_offset_size, f"the group id is longer than {MAX_NAME_BYTES} bytes"
+    )
 
 
 class OffsetParticipant:
@@ -71,8 +78,14 @@ class OffsetParticipant:
                 error = KafkaError(ErrorCode.coordinator_load_in_progress, error.message)
             done(error)
 
-        shard = self._shard_of(transactional_id)
-        self.protocol.join(shard, transactional_id, producer, group_id, [], implicit, joined)
+        # Neither name could be stored, and a Join would carry them over the stream that Raft uses.
+        if len(transactional_id) > MAX_NAME_BYTES:
+            done(wrong_producer(transactional_id, producer[0]))
+        elif len(group_id) > MAX_NAME_BYTES:
+            done(group_id_too_long())
+        else:
+            shard = self._shard_of(transactional_id)
+            self.protocol.join(shard, transactional_id, producer, group_id, [], implicit, joined)
 
     # fault point: offset-participant.hold
     def hold(self, writer: Writer, group_id: str, offsets: Offsets, done: Reply) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from broker.api.waits import await_deletions, catch_up_on_topics
+from broker.coordinator.offset_participant import group_id_too_long
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Steps, stepwise
+from txn.core.identities import MAX_NAME_BYTES
 from txn.multi_producer.state import GroupOutcome
 from txn.transaction import State
 from wire.admin import multi_producer as messages
@@ -86,6 +88,8 @@ def _offsets(node: CoordinatorShard, request: messages.Commit) -> Steps[dict[str
     by_group: dict[str, dict[PartitionId, Offset]] = {}
     for one in request.offsets:
         partition = node.topics.partition(node.topics.get(one.topic), one.partition)
+        if len(one.group) > MAX_NAME_BYTES:
+            raise group_id_too_long()
         if len(one.metadata.encode()) > node.config.limits.offset_metadata_bytes:
             raise KafkaError(ErrorCode.offset_metadata_too_large)
         offset = Offset(one.offset, one.leader_epoch, one.metadata)

@@ -137,7 +137,8 @@ class Exchange:
         topic = self._topics.get_by_id(UUID(bytes=joined.topic_id))
         if topic is None:
             return () if self._is_deleted(joined.topic_id) else None
-        if len(topic.partitions) <= joined.last:
+        # A deleted topic's ranges may be gone before the topic is, because two watches deliver them.
+        if len(topic.partitions) <= joined.last or any(group not in ranges for group, _ in topic.groups):
             return None
         # If this node is behind, these may be ancestors. They have ended their logs, and answer nothing.
         return [

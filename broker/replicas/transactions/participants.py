@@ -186,7 +186,7 @@ class RangeParticipants:
         Returns:
             False, having done nothing, if a range's leadership is too new or has ended. Route the request again.
         """
-        joins = []
+        joins: list[tuple[Participant, Producer, list[Partition]]] = []
         for (log, producer), partitions in unjoined.items():
             # Each Join repeats the name, so made-up producers could turn one request into gigabytes between nodes.
             if (joins and producer != joins[0][1]) or len(name) > MAX_NAME_BYTES:

@@ -75,6 +75,18 @@ def test_made_up_producers_cause_at_most_one_join_per_range(name: str, joins: in
     assert on_join.call_count == joins
 
 
+@pytest.mark.parametrize(
+    ("name", "group", "error"),
+    [("x" * 100_000, "g", MAPPING), ("x", "g" * 100_000, ErrorCode.invalid_commit_offset_size)],
+    ids=["transactional id", "group id"],
+)
+def test_oversized_name_in_an_offset_commit_causes_no_join(name: str, group: str, error: ErrorCode) -> None:
+    _, producer = started()
+    with patch.object(Joins, "on_join") as on_join:
+        assert Caller.of(producer).but(name=name).commit_offset(5, group=group) is error
+    on_join.assert_not_called()
+
+
 @both_protocols
 def test_names_cannot_outgrow_the_record_of_a_transaction(v2: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     assert Options().max_value_bytes > verification.MAX_NAMES_BYTES

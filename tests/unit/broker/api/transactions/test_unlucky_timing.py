@@ -1,4 +1,4 @@
-"""A transaction must end although its first record or its Prepare entry is written at an unlucky moment."""
+"""A transaction must end although a timer, a deletion or a full disk comes at an unlucky moment."""
 
 from __future__ import annotations
 
@@ -42,6 +42,16 @@ def test_transaction_times_out_if_the_timer_fires_between_its_join_and_its_recor
     world.scheduler.advance(1_500)
     assert list_offset(producer.client, "t") == 2
     assert read_all(producer.client, "t")[0] == [b"committed"]
+
+
+def test_participant_is_not_located_between_the_deletion_of_its_range_and_of_its_topic() -> None:
+    world, producer = started()
+    assert producer.send("t", {0: [b"a"]}) == {0: OK}
+    (transaction,) = world.coordinator_of("x").open_transactions()
+    (joined,) = transaction.joined.values()
+    world.topics.range_is(joined.id, None)
+    world.topics.settle()
+    assert world.member.transactions.exchange.locate(joined) is None
 
 
 @pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
