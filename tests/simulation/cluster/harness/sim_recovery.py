@@ -75,6 +75,7 @@ def come_back(cluster, left, others):
             cluster.start(node)
     if others == "before it":
         cluster.controller()
+        cluster.run_until(lambda: all(cluster.members[node].topics.get("t") is not None for node in gone))
         cluster.run_until(
             lambda: all(
                 cluster.leader("t", partition)[0] in gone
