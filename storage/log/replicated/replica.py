@@ -342,7 +342,6 @@ class RangeReplica(ChainWriter):
 
     # Writing, as the leader.
 
-    # fault point: log.write-queued
     def _write_out(self) -> None:
         """Write what is queued, and pass its waiters on.
 

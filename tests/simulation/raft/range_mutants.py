@@ -173,7 +173,7 @@ MUTANTS = [
     Mutant(
         "a truncation does not restore the terms of a segment",
         ((Numbering, "truncate", "self.terms[-1][0] >= index", "False"),),
-        108,
+        26,
     ),
     Mutant(
         "fetched segments are installed before they are durable",
