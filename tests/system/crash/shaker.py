@@ -30,7 +30,9 @@ class Shaker(threading.Thread):
             try:
                 with LayoutClient(self._address, timeout_s=10.0) as client:
                     while not self._load.stopping:
-                        self._change(client)
+                        # Each change makes consumers validate their position, so a check could fail to catch up.
+                        if not self._load.paused:
+                            self._change(client)
                         self._stop_waiting.wait(self._rng.uniform(0, 2 * self._pause_s))
             except OSError:
                 # The broker is down or died during the call. The next layout shows whether the change happened.
