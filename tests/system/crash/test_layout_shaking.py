@@ -30,7 +30,7 @@ def shake(folder, crash):
         seed,
         ROUNDS,
         check_every=8,
-        warmup_s=2.5,
+        warmup_s=4.0 if machine else 2.5,  # A change waits for several flushes in a row.
         commit_delay_s=machine.commit_delay_s if machine else (0.0, 0.004),
     )
     shakers = []
