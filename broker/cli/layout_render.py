@@ -23,7 +23,7 @@ def draw(topic: str, response: Response, width: int = 100) -> list[str]:
     bar = max(MIN_BAR, min(MAX_BAR, width - 56))
     head = (
         f"{topic}: {_count(partitions, 'partition')} in {_count(len(response.ranges), 'range')}, "
-        f"{_count(len(segments), 'segment')}, layout epoch {response.epoch}"
+        f"{_count(len(segments), 'segment')}"
     )
     title = f"{'segment':>8}  {_scale(partitions, bar)}  {'state':<7} {'size':>9} {'records':>10} {'open':>5}  since"
     lines = [head, "", title]

@@ -92,7 +92,6 @@ class Response(Answer, frozen=True, kw_only=True):
 
     ranges: tuple[tuple[int, int], ...] = ()
     changed: bool = False
-    epoch: int = 0
     segments: tuple[Segment, ...] = ()
     advice: tuple[Advice, ...] = ()
     progress: tuple[str, ...] = ()

@@ -15,6 +15,7 @@ from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from broker.net.fetch_session import FetchSession
 from broker.net.read_ahead import Wanted
+from broker.replicas.transactions.read_barrier import prepared_transactions
 from txn.participant.partition import Partition, Slice
 from wire.codec.fetch_codec import (
     FIRST_WITH_ENDPOINTS,
@@ -127,6 +128,7 @@ class PartitionReader:
                 and leads
                 and partition not in self.current
                 and not (self._session is not None and self._session.was_idle(partition))
+                and prepared_transactions(partition)
             ):
                 # The consumer still gets the records below the limit, but must not take that limit for the end.
                 stable = UNKNOWN_OFFSET

@@ -35,7 +35,7 @@ def test_split_seal_merge_and_describe_work_end_to_end(server: BrokerProcess) ->
     assert run(server, "merge", "t", "--range", "2-7").output == "now: 0-1, 2-7, 8-11\n"
     assert "nothing to seal" in run(server, "seal", "t").output
     picture = run(server, "layout", "t").output
-    assert "t: 12 partitions in 3 ranges, 7 segments, layout epoch" in picture
+    assert "t: 12 partitions in 3 ranges, 7 segments" in picture
     assert picture.count(" active ") - picture.count("█ active") == 3
     plan = run(server, "layout", "t", "--plan").output.splitlines()
     assert [line.split()[:2] for line in plan] == [["none", "0-1"], ["none", "2-7"], ["none", "8-11"]]
@@ -73,7 +73,6 @@ def segment(number: int, first: int, last: int, *parents: int, **more: object) -
 def test_the_layout_is_drawn() -> None:
     response = Response(
         ranges=((0, 1), (2, 3)),
-        epoch=5,
         segments=(
             segment(1, 0, 3, open=2),
             segment(2, 0, 1, 1, state="ACTIVE"),
@@ -82,7 +81,7 @@ def test_the_layout_is_drawn() -> None:
         ),
     )
     assert draw("t", response, 80) == [
-        "t: 4 partitions in 2 ranges, 4 segments, layout epoch 5",
+        "t: 4 partitions in 2 ranges, 4 segments",
         "",
         " segment  0                      3  state        size    records  open  since",
         "       1  ░░░░░░░░░ 0-3 ░░░░░░░░░░  sealed    1.9 MiB     12,345     2  1970-01-01 00:00:00Z",
