@@ -21,16 +21,21 @@ class CurrentOffsets:
         view: Only partitions that this node leads, and has committed in its term for, can be current.
     """
 
-    __slots__ = ("_barrier", "_logs", "_view")
+    __slots__ = ("_barrier", "_in_doubt", "_logs", "_view")
 
     def __init__(self, barrier: ReadBarrier, view: RangesView) -> None:
         self._barrier = barrier
         self._view = view
         self._logs: dict[Partition, object] = {}
+        self._in_doubt: set[Partition] = set()
 
     def __contains__(self, partition: Partition) -> bool:
         # A split or merge gives the partition another log, which has yet to learn of commits shown from memory.
         return self._logs.get(partition) is partition.log
+
+    def is_in_doubt(self, partition: Partition) -> bool:
+        """Return whether the wait for the partition expired. Any other that is not current has a new log or leader."""
+        return partition in self._in_doubt
 
     def for_fetch(self, partitions: Iterable[Partition]) -> Steps[None]:
         """Wait until no finished transaction holds back these partitions, or the wait expires."""
@@ -71,6 +76,7 @@ class CurrentOffsets:
             for partition, keys in transactions.items():
                 if log_starts_in_doubt or any(key in in_doubt for key in keys):
                     del self._logs[partition]
+                    self._in_doubt.add(partition)
             resume()
 
         yield lambda resume: wait(transactions, partial(done, resume))

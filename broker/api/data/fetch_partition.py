@@ -106,7 +106,7 @@ class PartitionReader:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition)
             leads = self._view.leads(partition)
             if not self.rack and not leads:
-                if self._node.topics.changing and self._view.is_held_for_split_or_merge(partition):
+                if self._view.is_held_for_split_or_merge(partition):
                     self.is_unsure = True  # This node may be about to lead the partition's new range.
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
@@ -132,6 +132,7 @@ class PartitionReader:
             ):
                 # The consumer still gets the records below the limit, but must not take that limit for the end.
                 stable = UNKNOWN_OFFSET
+                self.is_unsure |= not self.current.is_in_doubt(partition)
             records: list[Any] = []
             size = 0
             wanted: Wanted | None = None
