@@ -227,7 +227,7 @@ def test_deposed_coordinator_does_not_call_a_committed_transaction_undecided():
         shard = cluster.shard_of("x")
         group = old.host.groups[scene.shard_group]
         responses = []
-        with patch.object(group, "step"), patch.object(group.raft, "tick", return_value=False):
+        with patch.object(group.raft, "step"), patch.object(group.raft, "tick", return_value=False):
             others = [cluster.members[scene.leader], cluster.members[scene.third]]
             # A real pause would also stop the node heartbeats, which wakes quiescent followers.
             for one in others:

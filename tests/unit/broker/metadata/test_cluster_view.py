@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
 from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
+from tests.support.sim.layout import replicas
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import create_topic, fetch_fields, produce_fields
 from wire.apis import ApiKey
@@ -56,6 +57,9 @@ class View:
     def tolerates_reordering(self, partition):
         return self.is_new
 
+    def is_held_for_split_or_merge(self, partition):
+        return False
+
     def is_any_held(self):
         return False
 
@@ -89,6 +93,8 @@ def client(world):
 def show(world, view):
     """Make the handlers see `view` as their cluster."""
     world.node.cluster = world.controller.cluster = view
+    for log in replicas(world):
+        log.leads = getattr(view, "leader", 1) == 1  # Produce asks the replica before the view.
 
 
 def topic_id(world):
