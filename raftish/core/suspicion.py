@@ -37,6 +37,7 @@ class Suspicion:
             self._target = message
             self.on_leader_contact(message.source)
 
+    # fault point: raft.catch-up-is-current
     def _is_current(self, message: CatchUpResponse) -> bool:
         return message.incarnation == self._raft.outbox.hard_state.incarnation
 

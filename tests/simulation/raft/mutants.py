@@ -173,6 +173,11 @@ def suspect_mark_is_cleared_before_catching_up():
     return patch.object(*fault_point("raft.suspect-has-caught-up"), lambda self, target: True)
 
 
+def suspect_mark_is_cleared_for_an_earlier_incarnation():
+    """It takes two power cuts and a delayed response, so only a scripted test plants it."""
+    return patch.object(*fault_point("raft.catch-up-is-current"), lambda self, message: True)
+
+
 def candidate_ignores_its_own_suspect_mark():
     loss_term_of_election = fault_point("raft.loss-term-of-election").function
 

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from raftish.core.messages import AppendRequest, VoteRequest, VoteResponse
+from raftish.core.messages import AppendRequest, CatchUpResponse, VoteRequest, VoteResponse
 from raftish.core.raft import MAX_SUSPECT_EXTENSIONS
 from tests.simulation.raft.checker import Violation
-from tests.simulation.raft.mutants import commits_an_old_term_by_counting
+from tests.simulation.raft.mutants import (
+    commits_an_old_term_by_counting,
+    suspect_mark_is_cleared_for_an_earlier_incarnation,
+)
 from tests.simulation.raft.world import CONFIG, World
 
 
@@ -99,3 +102,44 @@ def test_suspect_replica_votes_in_the_end_if_another_voter_never_does():
     assert world.run(timeouts * CONFIG.election_timeout_ms, world.leaders)
     (leader,) = world.leaders()
     assert leader.raft.loss_term == leader.raft.term
+
+
+def play_late_catch_up_response():
+    """A follower loses a replicated entry in its second power cut, and then gets the response that follows its first."""
+    world = ScriptedWorld(0)
+    (leader,) = world.leaders()
+    follower, behind = (name for name in world.nodes if name != leader.name)
+    held = []
+
+    def holds_responses(message):
+        if isinstance(message, CatchUpResponse):
+            held.append(message)
+            return True
+        return isinstance(message, AppendRequest) and message.target == behind
+
+    world.loses = holds_responses
+    world.crash(follower, power_cut=True)
+    world.start(follower)
+    world.wait_for(lambda: held)
+    assert world.use(leader, "propose", [b"x"], flush=False)
+    world.read(leader)
+    term, index = leader.raft.term, leader.raft.log.last_index
+    world.wait_for(lambda: world.checker.replicated.get(term) == (index, term))
+
+    world.crash(leader.name, power_cut=False)
+    world.disks[follower].pending.clear()
+    world.crash(follower, power_cut=True)
+    world.start(follower)
+    world.loses = lambda message: False
+    world._send(held[0])
+    world.wait_for(world.leaders)
+    assert world.leaders()[0].raft.loss_term > term
+
+
+def test_catch_up_response_to_an_earlier_incarnation_hides_no_loss():
+    play_late_catch_up_response()
+
+
+def test_planted_clearing_for_an_earlier_incarnation_is_found():
+    with suspect_mark_is_cleared_for_an_earlier_incarnation(), pytest.raises(Violation, match="continuity"):
+        play_late_catch_up_response()
