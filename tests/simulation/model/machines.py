@@ -82,14 +82,14 @@ class Machines:
             move = state.moves[step] = self._record(process, state.make, (*state.inputs, given), output)
         return move
 
-    def fail_over(self, state: Local, kept: int, with_loss: bool) -> Move:
+    def fail_over(self, state: Local, kept: int, with_loss: bool, is_restart: bool = False) -> Move:
         """Return the first state of the next leader, whose log has `kept` entries of this one's tail."""
-        step = "fail_over", kept, with_loss
+        step = "fail_over", kept, with_loss, is_restart
         move = state.moves.get(step)
         if move is None:
             leader = self.restore(state)
             facts = frozenset(leader.handle(("crash", kept)).facts)
-            make = leader.successor(leader.term + 1 if with_loss else leader.loss_term)
+            make = leader.successor(leader.term + 1 if with_loss else leader.loss_term, is_restart)
             move = state.moves[step] = self.create(make, facts)
         return move
 

@@ -227,8 +227,12 @@ class Leader(Process):
         """Apply a committed entry."""
         raise NotImplementedError
 
-    def successor(self, loss_term: int) -> Callable[[], Leader]:
-        """Return the constructor of the next term's leader, which has only a snapshot of the committed entries."""
+    def successor(self, loss_term: int, is_restart: bool) -> Callable[[], Leader]:
+        """Return the constructor of the next term's leader, which has only a snapshot of the committed entries.
+
+        Args:
+            is_restart: Whether a single broker starts, so that no other leader has survived.
+        """
         raise NotImplementedError
 
     # The log, for the product.

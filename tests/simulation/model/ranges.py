@@ -243,7 +243,7 @@ class RangeLeader(Leader):
         self._participant = self._node.participants.get(group)
         self._reads = ReadBarrier(self.loop, self._node.participants, None)
 
-    def successor(self, loss_term: int) -> Callable[[], Leader]:
+    def successor(self, loss_term: int, is_restart: bool) -> Callable[[], Leader]:
         group, snapshot = self.address.name, self.replica.snapshot()
         return partial(RangeLeader, group, self.record.value, self.term + 1, loss_term, snapshot)
 

@@ -18,7 +18,7 @@ WIDE = {1: "t01"}
 ELECTIONS = Fault.FAILOVER | Fault.LOSS
 NETWORK = Fault.DELAY | Fault.REPEAT | Fault.TIMER | Fault.BATCH
 STALE_LEADERS = Fault.FAILOVER | Fault.DEPOSED
-EVERY_FAULT = ELECTIONS | NETWORK | Fault.DEPOSED
+EVERY_FAULT = ELECTIONS | NETWORK | Fault.DEPOSED | Fault.RESTART | Fault.STALL
 
 SCENARIOS: dict[str, Scenario] = {}
 
@@ -41,6 +41,8 @@ _add("two-failures", "v1 v2", "init t0 | commit", faults=2)
 _add("join-again", "v1 v2", "init | t0 t1 commit", ranges=WIDE)
 _add("abort", "v1 v2", "init | t0 abort t0 commit")
 _add("deposed", "v1", "init t0 commit | t0 commit", faults=2, kinds=STALE_LEADERS)
+_add("single-broker", "v1 v2", "init | t0 commit t0 commit", kinds=Fault.RESTART)
+_add("two-producers", "v2", "init | t0 commit", Script("b", "init | t0 abort"), faults=0)
 
 # Sequence numbers and retried batches.
 _add("sequences", "v1 v2", "init | t0 t0 commit", kinds=EVERY_FAULT)
@@ -93,7 +95,13 @@ _add(
 )
 
 # Durable transactions and KIP-939.
-_add("durable", "v1 v2", Script("a", "init | t0 g commit", durable=True), group_shard=1)
+_add(
+    "durable",
+    "v1 v2",
+    Script("a", "init | t0 g commit", durable=True),
+    group_shard=1,
+    kinds=Fault.LOSS | Fault.RESTART,
+)
 _add("two-phase", "v2", Script("a", "init | t0 t0? keep commit", two_phase=True))
 
 # Multi-producer transactions.

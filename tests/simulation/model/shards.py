@@ -16,7 +16,7 @@ from broker.replicas.transactions.exchange import Exchange
 from tests.simulation.model.fingerprint import Constant, Position, Round
 from tests.simulation.model.layout import Layout, topic_id
 from tests.simulation.model.oracle import Value, View
-from tests.simulation.model.process import Address, Callback, Envelope, Leader, Request, Response
+from tests.simulation.model.process import Address, Callback, Envelope, Input, Leader, Request, Response
 from tests.support.fault_points import fault_point
 from txn import keys
 from txn.coordinator.coordinator import TxnConfig
@@ -24,7 +24,7 @@ from txn.coordinator.load import load_coordinator
 from txn.core.identities import InitRequest
 from txn.core.stats import TransactionStats
 from txn.messages import Committed, Resolve, Scope, Status, ToCoordinator, ToParticipant
-from txn.store import MetaStore
+from txn.store import MetaStore, TryAgain
 from txn.store.core.ops import Record
 from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
@@ -79,6 +79,8 @@ class Journal:
         return self._leader.completed_round
 
     def begin(self) -> Position:
+        if self._leader.is_stalled:
+            raise TryAgain("the shard takes no writes at the moment")
         return Position(self._leader.end + 1)
 
     def append(self, batch: Batch, payload: bytes) -> None:
@@ -144,8 +146,10 @@ class ShardLeader(Leader):
         loss_term: int,
         records: dict[str, Stored],
         layout: Layout,
+        is_restart: bool = False,
     ) -> None:
         super().__init__(group, term, loss_term)
+        self.is_stalled = False
         self.records = dict(sorted(records.items()))
         self._written_layout = layout
         self.routes = Routes(self, layout)
@@ -166,6 +170,7 @@ class ShardLeader(Leader):
                 totals=Node(),
                 producer_ids=Node(),
                 stats=_STATS,
+                joins_may_survive=not is_restart,
             )
         if has_offsets:
             self._pending = PendingOffsets(store, self.loop, term, loss_term)
@@ -181,11 +186,18 @@ class ShardLeader(Leader):
             )
         self.commit_all()
 
-    def successor(self, loss_term: int) -> Callable[[], Leader]:
-        group, has_offsets, records = self.address.name, self._offsets is not None, self.records.copy()
-        return partial(
-            ShardLeader, group, has_offsets, self.term + 1, loss_term, records, self._written_layout
-        )
+    def successor(self, loss_term: int, is_restart: bool) -> Callable[[], Leader]:
+        arguments = self.term + 1, loss_term, self.records.copy(), self._written_layout, is_restart
+        return partial(ShardLeader, self.address.name, self._offsets is not None, *arguments)
+
+    def steps(self) -> list[Input]:
+        return [*super().steps(), ("end_stall",)] if self.is_stalled else super().steps()
+
+    def stall(self) -> None:
+        self.is_stalled = True
+
+    def end_stall(self) -> None:
+        self.is_stalled = False
 
     def learn(self, layout: Layout) -> None:
         self.routes.layout = layout
@@ -248,6 +260,8 @@ class ShardLeader(Leader):
     def receive(self, envelope: Envelope) -> None:
         message = envelope.message
         if isinstance(message, Request):
+            if self.is_stalled:
+                return  # The router holds it back, which is no different from a retry.
             reply = partial(self._reply, envelope, self.end, self.started_round)
             getattr(self, f"_on_{message.kind}")(message, reply, *message.arguments)
         elif isinstance(message, ToCoordinator):

@@ -12,7 +12,7 @@ import enum
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, product
 from typing import Any, NamedTuple
 
 from tests.simulation.model.clients import Client, Script
@@ -32,6 +32,10 @@ class Fault(enum.Flag):
     """A group gets a new leader and a new loss term. It has at least the committed entries."""
     DEPOSED = enum.auto()
     """The old leader runs on after either of those, which costs nothing. The fault is that a request reaches it."""
+    RESTART = enum.auto()
+    """A single broker is killed or loses power. All groups fail over at once, and no message survives."""
+    STALL = enum.auto()
+    """A shard's store raises `TryAgain` for a while, as during a leadership transfer that fails."""
     DELAY = enum.auto()
     """A message stays in the network while timers fire, for any length of time. A client's response is lost."""
     REPEAT = enum.auto()
@@ -140,6 +144,10 @@ class World:
             yield from (("delay", number) for number in state.network)
         for number in state.network | state.delayed:
             yield from self._faulty_deliveries(state, number)
+        for with_loss in (False, True) if "RESTART" in allows else ():
+            leaders = state.processes[: self._leaders]
+            tails = [local.failovers[with_loss] if local else (0,) for local in leaders]
+            yield from (("restart", kept, with_loss) for kept in product(*tails))
         for slot, local in enumerate(state.processes):
             if local is None or self._leaders <= slot < len(self._slots):
                 continue
@@ -147,6 +155,8 @@ class World:
                 if self._fires(local, step):
                     yield "run", slot, step
             may_fail = slot < self._leaders and (failing is None or local.address.name in failing)
+            if "STALL" in allows and may_fail and local.layout is not None:
+                yield "run", slot, ("stall",)
             for with_loss in (False, True) if may_fail else ():
                 if ("LOSS" if with_loss else "FAILOVER") in allows:
                     yield from (("fail_over", slot, kept, with_loss) for kept in local.failovers[with_loss])
@@ -266,6 +276,15 @@ class World:
             state = self._after(state, len(state.processes) - 1, deposed)
         return self._after(state, slot, self.machines.fail_over(old, kept, with_loss))
 
+    def restart(self, state: State, kept: tuple[int, ...], with_loss: bool) -> State:
+        state = self.continuation(state)
+        if with_loss:
+            state = state._replace(history=self._extend(state.history, frozenset({LOSS})))
+        for slot, old in enumerate(state.processes[: self._leaders]):
+            if old is not None:
+                state = self._after(state, slot, self.machines.fail_over(old, kept[slot], with_loss, True))
+        return state
+
     def change(self, state: State) -> State:
         change = self.scenario.changes[state.version]
         state = state._replace(version=state.version + 1)
@@ -344,6 +363,8 @@ class World:
             return f"{self._name(state, arguments[0])}: {' '.join(map(str, arguments[1]))}"
         if name == "run_all":
             return "; ".join(self.describe(state, ("run", *step)) for step in arguments[0])
+        if name == "restart":
+            return f"{'power cut' if arguments[1] else 'kill'} of all groups, {arguments[0]} entries kept"
         if name == "fail_over":
             slot, kept, with_loss = arguments
             return f"{self._name(state, slot)} fails {'with' if with_loss else 'without'} loss, {kept} entries kept"
