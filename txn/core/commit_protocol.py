@@ -102,10 +102,14 @@ class CommitProtocol:
         else:
             done(error)
 
-    def finish_commit(self, transaction: Transaction) -> None:
+    def finish_commit(self, transaction: Transaction, recorded: Callable[[], None] = lambda: None) -> None:
         """Finish a durably decided commit: make its records and offsets visible.
 
         Nothing waits for the COMMITTED record. If it is lost, the next coordinator reaches the same outcome (T1).
+
+        Args:
+            recorded: For a member of a multi-producer transaction: called when the store has taken its COMMITTED
+                record, or has failed.
         """
         transaction.move(State.COMMITTED)
         transaction.finalized_ms = self._scheduler.now_ms()
@@ -115,7 +119,12 @@ class CommitProtocol:
         # A member's record must precede the deletion of the record that decided it.
         self._in_doubt.add(transaction.key)
         batch = [Put(keys.txn(transaction.key), transaction.header())]
-        self._apply(batch, partial(self._show, transaction), lambda _: None, lazily=True)
+
+        def applied(lsn: int) -> None:
+            self._show(transaction, lsn)
+            recorded()
+
+        self._apply(batch, applied, lambda _: recorded(), lazily=True)
 
     def _show(self, transaction: Transaction, lsn: int | None) -> None:
         self.resolution.committed(transaction, lsn)

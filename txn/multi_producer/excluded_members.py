@@ -53,13 +53,23 @@ class ExcludedMembers:
             done(None)
             return
         transaction.abort_cause = AbortCause.MULTI_PRODUCER
-        if held is None:
+        if held is None or (held.open is not None and held.open is not transaction):
             self._ending.abort(transaction, (), done)
             return
-        if held.open is transaction or held.open is None:
-            # Fence the producer so that its remaining requests are rejected.
-            self._ids.bump(held)
+        # Fence the producer so that its remaining requests are rejected.
+        self._ids.bump(held)
         if held.open is transaction:
             self._abort_open(held, transaction, done)
         else:
-            self._ending.abort(transaction, self._ids.record_ops(held), done)
+            self._abort_voted(held, transaction, done)
+
+    # fault point: excluded-members.abort-voted
+    def _abort_voted(self, held: TransactionalId, transaction: Transaction, done: Reply) -> None:
+        """The id's requests wait, because the store may put this batch off, and it would then overwrite theirs."""
+
+        def aborted(error: KafkaError | None) -> None:
+            self._ids.release(held)
+            done(error)
+
+        held.busy = True
+        self._ending.abort(transaction, self._ids.record_ops(held), aborted)

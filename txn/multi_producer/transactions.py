@@ -15,7 +15,6 @@ transactions".
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 
@@ -34,7 +33,7 @@ from txn.multi_producer.state import (
     OutcomeReply,
     Winner,
 )
-from txn.retry import AGAIN_MS
+from txn.retry import AGAIN_MS, apply_with_retry
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import (
     Membership,
@@ -339,11 +338,19 @@ class MultiProducerTransactions:
                 return
             # Expose all winners in one event-loop iteration, so that readers see all of the batch or none of it.
             for transaction in chosen:
-                self._ending.finish_commit(transaction)
+                self._ending.finish_commit(transaction, recorded)
                 del group.members[transaction.key]
             reply(outcome)
-            self._losers.discard(group, list(group.members.values()))
+            recorded()
 
+        def recorded() -> None:
+            # The store may put a winner's record off. Recovery would abort it if the deciding record were gone.
+            nonlocal unrecorded
+            unrecorded -= 1
+            if not unrecorded:
+                self._losers.discard(group, list(group.members.values()))
+
+        unrecorded = len(chosen) + 1
         group.busy = True
         self._store.when_durable(lsn, durable)
 
@@ -421,14 +428,19 @@ class MultiProducerTransactions:
 
     # -- cleanup
 
+    # fault point: multi-producer.free
     def _free(self, group: MultiProducerTransaction) -> None:
         """Called when the excluded members are aborted. Drops a decided transaction and resumes waiting requests."""
-        if group.state is not GroupState.OPEN:
+        if group.state is GroupState.OPEN:
+            group.resume()
+            return
+
+        def deleted(_: int | StoreFailed) -> None:
             self._groups.pop((group.sink, group.batch), None)
-            # Each member's header now holds its outcome and precedes this deletion in the store's log.
-            with contextlib.suppress(StoreFailed):
-                self._store.apply([Delete(group.key)])
-        group.resume()
+            group.resume()
+
+        # Each member's header now holds its outcome and precedes this deletion in the store's log.
+        apply_with_retry(self._store, self._scheduler, [Delete(group.key)], deleted, deleted)
 
     # -- deadlines
 

@@ -12,6 +12,7 @@ from tests.simulation.cluster.mutants import offset_mutants, reshape_mutants, tw
 from tests.simulation.detection import Mutant
 from tests.support.fault_points import fault_point
 from txn.core import votes
+from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
 from txn.keys import shard_of_seq
 from txn.messages import Resolved, Vote
@@ -122,6 +123,36 @@ def recovers_every_member_as_chosen():
     return patch.object(MultiProducerTransaction, "is_winner", lambda self, transaction: True)
 
 
+def deletes_the_decision_before_the_winners_are_recorded():
+    finish_commit = CommitProtocol.finish_commit
+
+    def mutant(self, transaction, recorded=lambda: None):
+        finish_commit(self, transaction)
+        recorded()
+
+    return patch.object(CommitProtocol, "finish_commit", mutant)
+
+
+def keeps_the_decision_if_the_store_is_stalled():
+    free = fault_point("multi-producer.free").function
+
+    def mutant(self, group):
+        if self._store.takes():
+            free(self, group)
+        else:
+            del self._groups[group.sink, group.batch]
+            group.resume()
+
+    return patch.object(*fault_point("multi-producer.free"), mutant)
+
+
+def serves_an_id_while_its_member_is_excluded():
+    def mutant(self, held, transaction, done):
+        self._ending.abort(transaction, self._ids.record_ops(held), done)
+
+    return patch.object(*fault_point("excluded-members.abort-voted"), mutant)
+
+
 @dataclass(frozen=True, slots=True)
 class Planted:
     what: str
@@ -167,4 +198,13 @@ PLANTED = [
         "kept-transaction-aborted", two_phase_mutants.failover_aborts_kept_transactions, "two-phase-v2", "C1"
     ),
     Planted("orphan-stays", txn_mutants.never_asks_about_orphans, "join-again-v2", "T9"),
+    # Bugs that the model checker has found.
+    Planted(
+        "decision-deleted-early",
+        deletes_the_decision_before_the_winners_are_recorded,
+        "stalled-choice-v1",
+        "T10",
+    ),
+    Planted("decision-never-deleted", keeps_the_decision_if_the_store_is_stalled, "stalled-choice-v1", "T9"),
+    Planted("epoch-overwritten", serves_an_id_while_its_member_is_excluded, "stalled-exclusion-v1", "T7"),
 ]

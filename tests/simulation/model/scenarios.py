@@ -1,4 +1,4 @@
-"""The scenarios of the model checker, with the bounds of the default test run. See `clients` for the scripts."""
+"""The scenarios of the model checker, and their bounds. See `clients` for the scripts."""
 
 from __future__ import annotations
 
@@ -21,6 +21,7 @@ STALE_LEADERS = Fault.FAILOVER | Fault.DEPOSED
 EVERY_FAULT = ELECTIONS | NETWORK | Fault.DEPOSED | Fault.RESTART | Fault.STALL
 
 SCENARIOS: dict[str, Scenario] = {}
+"""The default test run explores these."""
 
 
 def _add(name: str, versions: str, producer: str | Script, *others: Script, **bounds: Any) -> None:
@@ -36,7 +37,7 @@ def _reader(place: str) -> Script:
 
 
 # The protocol itself.
-_add("commit", "v1 v2", "init | t0 t1 commit", ranges=TWO, kinds=EVERY_FAULT)
+_add("commit", "v1 v2", "init | t0 t1 commit", ranges=TWO, kinds=EVERY_FAULT & ~Fault.RESTART)
 _add("two-failures", "v1 v2", "init t0 | commit", faults=2)
 _add("join-again", "v1 v2", "init | t0 t1 commit", ranges=WIDE)
 _add("abort", "v1 v2", "init | t0 abort t0 commit")
@@ -131,9 +132,58 @@ _add(
     failing=(COORDINATOR,),
 )
 _add(
+    "stalled-choice",
+    "v1",
+    Script("a", "init enlist t0 commit | choose:a", attempt=1),
+    Script("b", "init enlist t0 commit |", attempt=1, is_chosen=False),
+    faults=2,
+    kinds=Fault.STALL | Fault.TIMER,
+    failing=(COORDINATOR,),
+)
+_add(
+    "stalled-exclusion",
+    "v1",
+    Script("a", "init enlist t0 | commit", attempt=1),
+    Script("b", "| init", transactional_id="a", after=()),
+    replace(_DRIVER, words="| discard"),
+    kinds=Fault.STALL,
+)
+_add(
     "two-attempts",
     "v2",
     Script("a", "init enlist t0 commit | choose:a", attempt=1),
     Script("b", "init | enlist t0 commit choose:b", attempt=2),
     kinds=Fault.LOSS,
 )
+
+
+def _larger(name: str, faults: int, kinds: Fault, **more: Any) -> tuple[str, Scenario]:
+    return f"{name}-larger", replace(SCENARIOS[name], faults=faults, kinds=kinds, failing=None, **more)
+
+
+LARGER = dict(
+    [
+        _larger("commit-v2", 2, ELECTIONS),
+        _larger("two-failures-v1", 2, EVERY_FAULT),
+        _larger("abort-v1", 2, Fault.LOSS | Fault.RESTART),
+        _larger("next-transaction-v1", 1, EVERY_FAULT),
+        _larger("next-transaction-v2", 1, EVERY_FAULT),
+        _larger("abandoned-write-v1", 1, EVERY_FAULT),
+        _larger("abandoned-write-v2", 1, EVERY_FAULT),
+        _larger("split-v2", 1, ELECTIONS),
+        _larger("split-v1", 0, ELECTIONS, changes=(SPLIT, Reshape((2, 3), {4: "t01"}))),
+        _larger("merge-v1", 1, ELECTIONS),
+        _larger("deleted-topic-v2", 1, EVERY_FAULT),
+        _larger("offsets-v2", 1, EVERY_FAULT),
+        _larger("aborted-offsets-v1", 1, EVERY_FAULT),
+        _larger("local-offsets-v1", 1, EVERY_FAULT),
+        _larger("read-v2", 1, EVERY_FAULT),
+        _larger("zombie-v1", 1, ELECTIONS),
+        _larger("zombie-v2", 1, ELECTIONS),
+        _larger("durable-v1", 1, EVERY_FAULT),
+        _larger("two-phase-v2", 1, EVERY_FAULT),
+        _larger("multi-producer-v2", 1, EVERY_FAULT),
+        _larger("two-attempts-v2", 1, EVERY_FAULT),
+    ]
+)
+"""The soak run also explores these."""

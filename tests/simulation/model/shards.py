@@ -15,7 +15,7 @@ from broker.groups.pending_offsets import Offset, PendingOffsets
 from broker.replicas.transactions.exchange import Exchange
 from tests.simulation.model.fingerprint import Constant, Position, Round
 from tests.simulation.model.layout import Layout, topic_id
-from tests.simulation.model.oracle import Value, View
+from tests.simulation.model.oracle import Value, View, Violation
 from tests.simulation.model.process import Address, Callback, Envelope, Input, Leader, Request, Response
 from tests.support.fault_points import fault_point
 from txn import keys
@@ -204,11 +204,16 @@ class ShardLeader(Leader):
 
     def apply(self, entry: Entry) -> None:
         self._written_layout = entry.layout
+        forgotten = []
         for key, stored in entry.changes:
             if stored is None:
-                del self.records[key]
+                deleted = self.records.pop(key)
+                if key.startswith(keys.TXN_GROUPS):
+                    forgotten = deleted.value["winners"]
                 continue
-            self.records[key] = stored
+            before, self.records[key] = self.records.get(key), stored
+            if key.startswith(keys.TXIDS) and before and before.value["epoch"] > stored.value["epoch"]:
+                raise Violation(f"T7: the epoch of {key} goes back")
             if key.startswith(keys.VOTES):
                 self.report("vote", keys.parse_txn(key), b"", 0, *stored.value)
             elif key.startswith(keys.TXNS):
@@ -221,6 +226,12 @@ class ShardLeader(Leader):
                 elif header["state"] in ("COMMITTED", "ABORTED"):
                     self.report("outcome", keys.parse_txn(key), header["state"] == "COMMITTED")
         self.records = dict(sorted(self.records.items()))
+        for _, *producer in forgotten:
+            for key, stored in self.records.items():
+                if key.startswith(keys.txn((*producer, 0))[:-20]) and stored.value["state"] == "PREPARING":
+                    raise Violation(
+                        f"T10: the record that commits {key} is deleted before that of the member is written"
+                    )
 
     def view(self) -> View:
         offsets = keys.PENDING_OFFSETS, keys.group_offsets(GROUP)

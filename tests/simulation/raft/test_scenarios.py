@@ -105,7 +105,7 @@ def test_suspect_replica_votes_in_the_end_if_another_voter_never_does():
 
 
 def play_late_catch_up_response():
-    """A follower loses a replicated entry in its second power cut, and then gets the response that follows its first."""
+    """A follower loses a replicated entry in a second power cut, then gets the response meant for its first."""
     world = ScriptedWorld(0)
     (leader,) = world.leaders()
     follower, behind = (name for name in world.nodes if name != leader.name)
