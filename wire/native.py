@@ -22,6 +22,9 @@ from typing import Final
 
 MODULES: Final = (
     "storage.io.histogram",
+    "storage.log.reader",
+    "storage.segment.entry_framing",
+    "wire.codec.fetch_codec",
     "wire.codec.header",
     "wire.codec.produce_codec",
     "wire.connection",

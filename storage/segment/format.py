@@ -87,11 +87,6 @@ pack_entry_body: Final = struct.Struct(">HHIIIQI").pack
 ENTRY: Final = struct.Struct(">IHHIIIQI")
 """crc, magic, flags, batch size, partition, term, txn_seq, durable position."""
 
-ENTRY_AND_BATCH: Final = struct.Struct(">IH2xIIIQ4x" + "q12xxhi8xqqh" + "8x")
-"""crc, magic, batch size, partition, term, txn_seq; then from the batch header: base offset, attributes, last
-offset delta, max timestamp, producer id, producer epoch.
-"""
-
 
 class CorruptLog(Exception):
     """A file is damaged or inconsistent, so continuing would lose or invent data. Includes the path and position."""

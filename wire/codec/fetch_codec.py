@@ -1,4 +1,7 @@
-"""Fetch responses, versions 4 to 18, by struct, with the record data passed through.
+# cython: boundscheck=True, wraparound=False
+"""Encodes Fetch responses, versions 4 to 18, without copying the records.
+
+This module is compiled where a C compiler exists (`wire.native`).
 
 Guarantee: the buffers returned are, one after the other, byte for byte what the generated schema writes for
 the same values; record data is never copied. `records` is never null (librdkafka fails on it). The list of
@@ -10,11 +13,11 @@ KIP-516 (topic ids).
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Sequence
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
+import cython
 from msgspec import Struct
 from typing_extensions import Buffer
 
@@ -22,12 +25,10 @@ from wire.errors import NO_ERROR, ErrorCode
 from wire.framing import total_bytes
 from wire.packing import (
     NodeEndpoint,
-    pack_array_length,
     pack_current_leader,
     pack_node_endpoints,
     pack_string,
     pack_tagged_fields,
-    pack_unsigned_varint,
 )
 
 FIRST_WITH_LOG_START: Final = 5
@@ -40,19 +41,7 @@ FIRST_WITH_ENDPOINTS: Final = 16
 _CURRENT_LEADER_TAG: Final = 1
 _NODE_ENDPOINTS_TAG: Final = 0
 _NO_TOPIC_ID: Final = bytes(16)
-_INT32: Final = struct.Struct(">i")
-# Length, correlation id, (header tags,) throttle time, error, session id.
-_HEAD_V4: Final = struct.Struct(">iii")
-_HEAD_V7: Final = struct.Struct(">iiihi")
-_HEAD_V12: Final = struct.Struct(">iibihi")
-# Partition, error, high watermark, last stable offset, log start offset, the count of aborted transactions,
-# preferred read replica, size of the records; each as its version has them.
-_PARTITION_V4: Final = struct.Struct(">ihqqii")
-_PARTITION_V5: Final = struct.Struct(">ihqqqii")
-_PARTITION_V11: Final = struct.Struct(">ihqqqiii")
-_PARTITION_V12: Final = struct.Struct(">ihqqqbi")
-_EMPTY_COMPACT: Final = 1
-"""The compact length of an empty array."""
+_SCRATCH: Final = bytearray(256)
 
 
 # It is never part of a cycle, and a full collection would stall the event loop to visit thousands of them.
@@ -79,14 +68,82 @@ class FetchTopicResult(Struct):
     partitions: Sequence[FetchPartitionResult]
 
 
+@cython.final
+@cython.cclass
+class _Frame:
+    """Collects the buffers of one response. Fields go into a scratch array until records follow them."""
+
+    buffers: list[Any]
+    size_bytes: cython.longlong
+    _flexible: cython.bint
+    _fields: bytearray
+    _used: cython.Py_ssize_t
+
+    def __init__(self, flexible: cython.bint) -> None:
+        self.buffers = []
+        self.size_bytes = self._used = 0
+        self._flexible = flexible
+        self._fields = _SCRATCH.copy()
+
+    @cython.cfunc
+    def integer(self, size: cython.int, value: cython.longlong) -> cython.int:
+        """Write a big-endian signed integer of `size` bytes."""
+        if self._used + size > len(self._fields):
+            self._fields += bytes(len(self._fields))
+        at: cython.Py_ssize_t
+        for at in range(self._used + size - 1, self._used - 1, -1):
+            byte: cython.uchar = value & 0xFF
+            self._fields[at] = byte
+            value >>= 8
+        self._used += size
+        return 0
+
+    @cython.cfunc
+    def length(self, value: cython.longlong) -> cython.int:
+        """Write the length of an array or of records."""
+        if not self._flexible:
+            return self.integer(4, value)
+        value += 1
+        while value > 0x7F:
+            self.integer(1, value & 0x7F | 0x80)
+            value >>= 7
+        return self.integer(1, value)
+
+    @cython.cfunc
+    def encoded(self, data: bytes) -> cython.int:
+        self._fields[self._used : self._used + len(data)] = data
+        self._used += len(data)
+        return 0
+
+    @cython.cfunc
+    def no_tagged_fields(self) -> cython.int:
+        return self.integer(1, 0) if self._flexible else 0
+
+    @cython.cfunc
+    def end_buffer(self) -> cython.int:
+        if self._used:
+            self.buffers.append(self._fields[: self._used])
+            self.size_bytes += self._used
+            self._used = 0
+        return 0
+
+    @cython.cfunc
+    def finish(self) -> list[Any]:
+        """Fill in the length, with which the first buffer begins, and return the buffers."""
+        self.end_buffer()
+        self._fields = self.buffers[0]
+        self.integer(4, self.size_bytes - 4)
+        return self.buffers
+
+
 def encode_fetch_response(
-    version: int,
-    correlation_id: int,
+    version: cython.int,
+    correlation_id: cython.int,
     topics: Sequence[FetchTopicResult],
     *,
-    throttle_time_ms: int = 0,
+    throttle_time_ms: cython.int = 0,
     error: ErrorCode = NO_ERROR,
-    session_id: int = 0,
+    session_id: cython.int = 0,
     node_endpoints: Sequence[NodeEndpoint] = (),
 ) -> list[Buffer]:
     """A whole response frame, length prefix and header included, as buffers to be written one after another.
@@ -94,88 +151,58 @@ def encode_fetch_response(
     Everything between two partitions' records is one buffer. `error` and `session_id` go out from version 7
     on.
     """
-    flexible = version >= FIRST_FLEXIBLE
-    if flexible:
-        head = bytearray(_HEAD_V12.pack(0, correlation_id, 0, throttle_time_ms, error, session_id))
-    elif version >= FIRST_WITH_SESSION:
-        head = bytearray(_HEAD_V7.pack(0, correlation_id, throttle_time_ms, error, session_id))
-    else:
-        head = bytearray(_HEAD_V4.pack(0, correlation_id, throttle_time_ms))
-    buffers: list[Buffer] = [head]
-    chunk = head
-    written_bytes = 0
-    chunk += pack_array_length(len(topics), flexible)
+    flexible: cython.bint = version >= FIRST_FLEXIBLE
+    frame: _Frame = _Frame(flexible)
+    frame.integer(4, 0)  # the length
+    frame.integer(4, correlation_id)
+    frame.no_tagged_fields()
+    frame.integer(4, throttle_time_ms)
+    if version >= FIRST_WITH_SESSION:
+        frame.integer(2, error)
+        frame.integer(4, session_id)
+    has_log_start: cython.bint = version >= FIRST_WITH_LOG_START
+    has_read_replica: cython.bint = version >= FIRST_WITH_READ_REPLICA
+    frame.length(len(topics))
     for topic in topics:
         if version >= FIRST_WITH_TOPIC_ID:
-            chunk += topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID
+            frame.encoded(topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID)
         else:
-            chunk += pack_string(topic.name, flexible)
-        chunk += pack_array_length(len(topic.partitions), flexible)
+            frame.encoded(pack_string(topic.name, flexible))
+        frame.length(len(topic.partitions))
         for result in topic.partitions:
-            records = result.records
-            records_bytes = total_bytes(records)
-            chunk += _pack_partition(version, result, records_bytes)
-            if records_bytes:
-                buffers += records
-                written_bytes += len(chunk) + records_bytes
-                buffers.append(chunk := bytearray())
-            if flexible:
-                if result.leader_id == -1 and result.leader_epoch == -1:
-                    chunk.append(0)
-                else:
-                    leader = pack_current_leader(result.leader_id, result.leader_epoch)
-                    chunk += pack_tagged_fields([(_CURRENT_LEADER_TAG, leader)])
-        if flexible:
-            chunk.append(0)
-    if flexible:
-        if node_endpoints and version >= FIRST_WITH_ENDPOINTS:
-            chunk += pack_tagged_fields([(_NODE_ENDPOINTS_TAG, pack_node_endpoints(node_endpoints))])
-        else:
-            chunk.append(0)
-    if not chunk:
-        buffers.pop()
-    _INT32.pack_into(head, 0, written_bytes + len(chunk) - _INT32.size)
-    return buffers
+            _write_partition(frame, result, has_log_start, has_read_replica)
+            if flexible and (result.leader_id != -1 or result.leader_epoch != -1):
+                leader = pack_current_leader(result.leader_id, result.leader_epoch)
+                frame.encoded(pack_tagged_fields([(_CURRENT_LEADER_TAG, leader)]))
+            else:
+                frame.no_tagged_fields()
+        frame.no_tagged_fields()
+    if node_endpoints and version >= FIRST_WITH_ENDPOINTS:
+        frame.encoded(pack_tagged_fields([(_NODE_ENDPOINTS_TAG, pack_node_endpoints(node_endpoints))]))
+    else:
+        frame.no_tagged_fields()
+    return frame.finish()
 
 
-def _pack_partition(version: int, result: FetchPartitionResult, records_bytes: int) -> bytes:
-    """A partition up to and including the size of its records."""
-    if version >= FIRST_FLEXIBLE:
-        return _PARTITION_V12.pack(
-            result.partition,
-            result.error,
-            result.high_watermark,
-            result.last_stable_offset,
-            result.log_start_offset,
-            _EMPTY_COMPACT,
-            result.preferred_read_replica,
-        ) + pack_unsigned_varint(records_bytes + 1)
-    if version >= FIRST_WITH_READ_REPLICA:
-        return _PARTITION_V11.pack(
-            result.partition,
-            result.error,
-            result.high_watermark,
-            result.last_stable_offset,
-            result.log_start_offset,
-            0,
-            result.preferred_read_replica,
-            records_bytes,
-        )
-    if version >= FIRST_WITH_LOG_START:
-        return _PARTITION_V5.pack(
-            result.partition,
-            result.error,
-            result.high_watermark,
-            result.last_stable_offset,
-            result.log_start_offset,
-            0,
-            records_bytes,
-        )
-    return _PARTITION_V4.pack(
-        result.partition,
-        result.error,
-        result.high_watermark,
-        result.last_stable_offset,
-        0,
-        records_bytes,
-    )
+@cython.cfunc
+def _write_partition(
+    frame: _Frame, result: FetchPartitionResult, has_log_start: cython.bint, has_read_replica: cython.bint
+) -> cython.int:
+    """Write a partition up to and including its records."""
+    frame.integer(4, result.partition)
+    frame.integer(2, result.error)
+    frame.integer(8, result.high_watermark)
+    frame.integer(8, result.last_stable_offset)
+    if has_log_start:
+        frame.integer(8, result.log_start_offset)
+    frame.length(0)  # aborted transactions
+    if has_read_replica:
+        frame.integer(4, result.preferred_read_replica)
+    records = result.records
+    records_bytes: cython.longlong = total_bytes(records) if records else 0
+    frame.length(records_bytes)
+    if records_bytes:
+        frame.end_buffer()
+        frame.buffers += records
+        frame.size_bytes += records_bytes
+    return 0

@@ -25,7 +25,6 @@ from functools import partial
 from operator import attrgetter
 from typing import Final, Literal
 
-from crc32c import crc32c
 from msgspec import Struct
 from typing_extensions import Buffer
 
@@ -42,17 +41,14 @@ from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.sealer import Sealer
 from storage.log.transactions import RangeTransactions
 from storage.segment.cache import SegmentCache
+from storage.segment.entry_framing import EntryFramer
 from storage.segment.format import (
-    BATCH_PREFIX_BYTES,
     ENTRY_HEADER_BYTES,
-    ENTRY_MAGIC,
     GUARDED_BYTES,
     MEMBERS_FLAG,
     Numbered,
     checkpoint_name,
     encode_control_entry,
-    pack_crc,
-    pack_entry_body,
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
 from storage.segment.numbering import NORMAL, EntryLike
@@ -79,12 +75,9 @@ SLOW_FLUSHES: Final = 8
 A commit must wait for an early flush in flight before it starts its own, which on a slow device costs more than it
 saves.
 """
-ASSIGNED_BYTES: Final = 16
-"""The size of the batch prefix that is rewritten when offsets are assigned."""
 JOIN_BELOW_BYTES: Final = 4096
 """If a write's buffers are smaller than this on average, joining them is cheaper than a long I/O vector."""
 _PAYLOAD: Final = attrgetter("payload")
-_REST_GUARDED: Final = BATCH_PREFIX_BYTES - ASSIGNED_BYTES
 
 Unwritten = tuple[Uncommitted, bytes, bytes | memoryview, int, int]
 """(record, first `ASSIGNED_BYTES` of the batch, its rest, txn_seq, max timestamp).
@@ -143,6 +136,7 @@ class ChainWriter(RangeChain, ABC):
         self._cache = cache
         self._state: State = "OPEN"
         self._failure: KafkaError | None = None
+        self._framer = EntryFramer()
         self._uncommitted = deque(recovered.uncommitted)
         """Written entries above the commit index, in order."""
         self._rolled = deque(recovered.rolled)
@@ -233,6 +227,7 @@ class ChainWriter(RangeChain, ABC):
         sample_at = numbering.sample_at if term == numbering.sampled_term else start
         claim = min(segment.durable_end, segment.committed_end)
         salt, run_bytes, remember = segment.salt, self.config.run_bytes, self._uncommitted.append
+        frame = self._framer.frame
         buffers: list[Buffer] = []
         for record, head, rest, detail, timestamp in entries:
             record.index = index = index + 1
@@ -240,11 +235,7 @@ class ChainWriter(RangeChain, ABC):
                 sample_at = numbering.add(index, position, term)
             log, size = record.log, record.size
             if log is not None:
-                body = pack_entry_body(
-                    ENTRY_MAGIC, 0, size - ENTRY_HEADER_BYTES, log.partition, term, detail, claim
-                )
-                guarded = body + head + rest[:_REST_GUARDED]
-                buffers += (pack_crc(crc32c(guarded, salt ^ position)) + guarded, rest[_REST_GUARDED:])
+                buffers += (frame(salt, position, claim, term, log.partition, detail, head, rest), rest)
             else:
                 buffers.append(encode_control_entry(detail, head, term, claim, salt, position))
                 if detail == MEMBERS_FLAG:

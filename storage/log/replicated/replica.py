@@ -30,11 +30,12 @@ from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.partition import PartitionLog
-from storage.log.replicated.chain_writer import ASSIGNED_BYTES, ChainWriter, Recovered, Unwritten
+from storage.log.replicated.chain_writer import ChainWriter, Recovered, Unwritten
 from storage.log.replicated.closing import ClosingEntries
 from storage.log.replicated.lost_positions import LostPositions
 from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.cache import SegmentCache
+from storage.segment.entry_framing import ASSIGNED_BYTES
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from storage.segment.format import (
     ENTRY,
-    ENTRY_AND_BATCH,
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
@@ -80,7 +79,7 @@ def test_too_many_parents() -> None:
 
 def test_sizes() -> None:
     assert ENTRY.size == ENTRY_HEADER_BYTES == 32
-    assert ENTRY_AND_BATCH.size == ENTRY_HEADER_BYTES + BATCH_HEADER_SIZE == GUARDED_BYTES
+    assert ENTRY_HEADER_BYTES + BATCH_HEADER_SIZE == GUARDED_BYTES
 
 
 @given(u32, u32, u32, u32, u32)
