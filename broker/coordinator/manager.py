@@ -12,6 +12,7 @@ from broker.coordinator.range_term import RangeTerm, ShardHost
 from broker.coordinator.shard import CoordinatorShard
 from broker.coordinator.trimming import drop_old_segments
 from broker.metadata.shards import shard_of
+from broker.replicas.hosted import HostedReplica
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.view import RangesView
 from raftish.tasks import completion
@@ -155,16 +156,17 @@ class ShardManager:
         self._term_of |= dict.fromkeys(term.numbers, term)
 
     def opened(self, group: int) -> None:
+        drop_old_segments(partial(self._shard_range, group))
+
+    def _shard_range(self, group: int) -> HostedReplica | None:
         hosted = self._replica_manager.hosted.get(group)
-        if hosted is not None and hosted.record.holds_shards:
-            drop_old_segments(hosted)
+        return hosted if hosted is not None and hosted.record.holds_shards and not self._is_closed else None
 
     def sealed(self, group: int) -> None:
         self._scheduler.call_soon(self._trim, group)
 
     def _trim(self, group: int) -> None:
-        if not self._is_closed:
-            self.opened(group)
+        self.opened(group)
         if group in self._terms:
             self._terms[group].trimmer.sealed()
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgpack
@@ -18,6 +19,7 @@ from broker.coordinator.journal import ShardJournal
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.tasks import sleep
+from storage.io.disk import MAX_LOADS, ColdRead
 from txn.store import StoreFailed
 from txn.store.core.state import State
 from wire.errors import KafkaError
@@ -94,15 +96,31 @@ def next_step(state: State, after: str | None) -> tuple[bytes, str | None]:
     return bytes(encoded), None
 
 
-def drop_old_segments(hosted: HostedReplica) -> None:
-    """Apply the committed log starts to a replica of a shard range. Reads one record of each shard."""
+def drop_old_segments(find: Callable[[], HostedReplica | None], first: int = 0, loads: int = 0) -> None:
+    """Apply the committed log starts to a replica of a shard range. Reads one record of each shard.
+
+    The last record of an idle shard may have left the page cache. The work then continues after a thread has loaded it.
+
+    Args:
+        find: Returns the replica, or None if it is gone.
+        first: The shard to continue with.
+        loads: How often that shard's record has been loaded.
+    """
+    hosted = find()
+    if hosted is None:
+        return
     replica = hosted.replica
     if replica is None or hosted.deleter is None or replica.is_retiring:
         return
-    try:
-        for shard in range(replica.first, replica.last + 1):
-            replica.partition(shard).advance_log_start(shard_log.last_marks(replica, shard).log_start)
-    except KafkaError as error:
-        log.warning("cannot read the log starts of range %s: %s", hosted.name, error)
-    else:
-        hosted.deleter.drop()
+    for shard in range(max(first, replica.first), replica.last + 1):
+        try:
+            marks = shard_log.last_marks(replica, shard, cached_only=loads < MAX_LOADS)
+            replica.partition(shard).advance_log_start(marks.log_start)
+        except ColdRead as cold:
+            cold.load(partial(drop_old_segments, find, shard, loads + 1))
+            return
+        except KafkaError as error:
+            log.warning("cannot read the log starts of range %s: %s", hosted.name, error)
+            return
+        loads = 0
+    hosted.deleter.drop()

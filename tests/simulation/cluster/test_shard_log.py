@@ -158,6 +158,24 @@ def test_the_log_stays_as_small_as_the_live_state_and_an_idle_one_does_not_grow(
     assert all(world.store_of(key).get(PREFIX + key).value == key for key in idle)
 
 
+def test_trimming_does_not_wait_for_records_that_have_left_the_page_cache():
+    world = SimNode(coordinator_segment_bytes=SEGMENT_BYTES)
+    for number in range(20):
+        commit(world.scheduler, world.store_of(f"idle-{number}"), Put(PREFIX, number))
+    store, history = world.store_of(KEY), History(2)
+    history.states = [content(store)]
+    replica = shard_replica(world.member)
+    first = replica.segments[0].segment_id
+    world.disk.waits.clear()
+    for _ in range(200):
+        history.write(store)
+        world.disk.evict(world.coordinator_log)
+        world.scheduler.advance(2)
+    world.scheduler.advance(1000)
+    assert [path for what, path in world.disk.waits if what == "read" and path.endswith(".seg")] == []
+    assert replica.segments[0].segment_id > first
+
+
 def test_a_clean_stop_keeps_batches_that_nobody_waited_for():
     world = SimNode()
     world.store_of(KEY).apply([Put(PREFIX, 1)], lazily=True)
