@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 import tempfile
@@ -13,7 +14,7 @@ from bench import baseline, machine, publish, render, runner
 from bench.figures import FIGURES
 from bench.load import JavaLoad
 from bench.report import Report
-from bench.setting import SEALOG, SYSTEMS, Setting
+from bench.setting import KAFKA_TUNED, SEALOG, SYSTEMS, Setting
 from bench.systems import shims, spark
 from bench.systems.server_process import CHECKOUT
 from bench.workloads import IN_QUICK_RUN, WORKLOADS
@@ -52,13 +53,17 @@ def main() -> None:
     """Run benchmarks. Without a command, run `compare`."""
     # Exit through the cleanup handlers, so that SIGTERM also stops the brokers.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
+    # Inherited options, such as those with which the tests turn off the optimizing compiler, would slow Kafka down.
+    for name in ("JAVA_TOOL_OPTIONS", "JDK_JAVA_OPTIONS", "_JAVA_OPTIONS"):
+        if kept := [one for one in os.environ.pop(name, "").split() if not one.startswith("-X")]:
+            os.environ[name] = " ".join(kept)
 
 
 @main.command()
 @click.option(
     "--quick",
     is_flag=True,
-    help="Measure every target in about 13 minutes, with more noise. The full run takes over an hour.",
+    help="Measure every target in about 10 minutes, with more noise. The full run takes over an hour.",
 )
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")
@@ -78,7 +83,10 @@ def compare(
     names = only.split(",") if only else list(IN_QUICK_RUN if quick else WORKLOADS)
     if unknown := set(names) - set(WORKLOADS):
         raise click.BadParameter(f"there is no workload {', '.join(sorted(unknown))}")
-    systems = (SEALOG,) if without_kafka else tuple(SYSTEMS)
+    systems: tuple[str, ...] = (SEALOG,) if without_kafka else tuple(SYSTEMS)
+    if quick:
+        # No target refers to it, and it needs a JVM and a warm-up of its own.
+        systems = tuple(name for name in systems if name != KAFKA_TUNED)
     size = "TINY" if tiny else "QUICK" if quick else "FULL"
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:

@@ -59,6 +59,8 @@ class JavaLoad:
         """Send a request without waiting. Call `receive` before sending the next one."""
         address = system if isinstance(system, str) else system.address
         self._asked = f"{op} on {address if isinstance(system, Cluster) else system}"
+        if isinstance(system, ServerProcess):
+            system.select()
         if not isinstance(system, str):
             nodes = system.nodes.values() if isinstance(system, Cluster) else [system]
             values["pids"] = [node.process.pid for node in nodes if node.process is not None]

@@ -2,38 +2,32 @@
 
 from __future__ import annotations
 
-import itertools
 import time
+from collections.abc import Sequence
 from contextlib import closing
 
 from bench.raw import RawConnection
 from bench.systems.cluster import TIMEOUT_S, Cluster
 from wire.apis import ApiKey
 
-_MAX_CANDIDATES = 64
-"""With three coordinators, the chance that none of this many ids belongs to a given one is below 1e-11."""
+_SPARE_IDS = 64
+"""Ids are hashed to coordinators, so more are tried than are needed."""
 
 
-def coordinator(cluster: Cluster, transactional_id: str) -> int:
-    """Return the node that coordinates the id. Waits while Kafka creates its transaction state topic."""
+def coordinators(cluster: Cluster, transactional_ids: Sequence[str]) -> list[int]:
+    """Return the node that coordinates each id. Waits until each has one. Raises TimeoutError."""
     deadline = time.monotonic() + TIMEOUT_S
     with closing(RawConnection(next(iter(cluster.nodes.values())).address)) as connection:
         while True:
-            found = connection.call(
-                ApiKey.FIND_COORDINATOR, "find_coordinator", 3, key=transactional_id, key_type=1
+            response = connection.call(
+                ApiKey.FIND_COORDINATOR, "find_coordinator", 4, coordinator_keys=transactional_ids, key_type=1
             )
-            if not found.error_code:
-                return int(found.node_id)
+            found = {one.key: int(one.node_id) for one in response.coordinators if not one.error_code}
+            if len(found) == len(transactional_ids):
+                return [found[one] for one in transactional_ids]
             if time.monotonic() > deadline:
-                raise TimeoutError(f"{transactional_id} has no coordinator: {found.error_code!r}")
+                raise TimeoutError(f"not all ids have a coordinator: {response}")
             time.sleep(0.05)
-
-
-def nodes_in_order(cluster: Cluster) -> list[int]:
-    """Return the node ids, starting with a coordinator, so that placement does not depend on an election."""
-    nodes = sorted(cluster.nodes)
-    first = nodes.index(coordinator(cluster, "bench-0"))
-    return nodes[first:] + nodes[:first]
 
 
 def assignment(nodes: list[int], blocks: list[int]) -> list[list[int]]:
@@ -41,10 +35,20 @@ def assignment(nodes: list[int], blocks: list[int]) -> list[list[int]]:
     return [nodes[at:] + nodes[:at] for at, size in enumerate(blocks) for _ in range(size)]
 
 
-def transactional_ids(cluster: Cluster, nodes: list[int], count: int) -> list[str]:
-    """Return ids whose coordinators take turns in the order of `nodes`, as far as those nodes coordinate any."""
-    by_node: dict[int, list[str]] = {node: [] for node in nodes}
-    for number in range(_MAX_CANDIDATES + len(nodes) * count):
-        by_node[coordinator(cluster, f"bench-{number}")].append(f"bench-{number}")
-    turns = itertools.chain.from_iterable(itertools.zip_longest(*by_node.values()))
-    return [one for one in turns if one is not None][:count]
+def transactional_ids(cluster: Cluster, wanted: Sequence[int]) -> list[str]:
+    """Return a different id for each element of `wanted`, which is the node that coordinates it.
+
+    Both systems spread the partitions of their coordinator topic evenly over the nodes. This waits until they have
+    done so, because leaders that move later would take the ids with them. Raises TimeoutError.
+    """
+    candidates = [f"bench-{number}" for number in range(_SPARE_IDS + 2 * len(cluster.nodes) * len(wanted))]
+    deadline = time.monotonic() + TIMEOUT_S
+    while set(found := coordinators(cluster, candidates)) != set(cluster.nodes):
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"only the nodes {sorted(set(found))} coordinate transactions")
+        time.sleep(0.1)
+    unused = {
+        node: iter([one for one, at in zip(candidates, found, strict=True) if at == node])
+        for node in cluster.nodes
+    }
+    return [next(unused[node]) for node in wanted]

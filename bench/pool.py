@@ -11,12 +11,16 @@ from types import TracebackType
 from typing import Self
 
 from bench.load import JavaLoad
-from bench.setting import KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Setting
+from bench.setting import KAFKA, KAFKA_FLUSH, SEALOG, Setting
+from bench.systems.kafka_modes import KafkaMode
 from bench.systems.server_process import ServerProcess
-from bench.workloads.turns import warm_up
+from bench.workloads.concurrent import WIDTH
+from bench.workloads.turns import PARTITIONS, TOPIC
 
-_WARMUP_SHARE = {SEALOG: 0.3, KAFKA_FLUSH: 0.3, KAFKA_TUNED: 0.7}
-"""The part of the warm-up time that a system gets, if not all. sealog has no JIT, and flushes dominate the second."""
+_SEALOG_SHARE = 10
+"""sealog has no JIT compiler, and gets one in this many of the warm-up's transactions."""
+_PRODUCERS = 64
+_ROUND_S = 8.0
 
 
 class Pool:
@@ -24,12 +28,13 @@ class Pool:
 
     Args:
         setting: The systems to run, and the directory for their data.
-        warmup_s: For how long Kafka runs unmeasured transactions after its start.
+        warmup_transactions: How many unmeasured transactions Kafka runs after its start. It is a count and not a
+            time, because the JVM compiles by call counts, and a cold Kafka on a slow machine makes few calls.
     """
 
-    def __init__(self, setting: Setting, warmup_s: float) -> None:
+    def __init__(self, setting: Setting, warmup_transactions: int) -> None:
         self._setting = setting
-        self._warmup_s = warmup_s
+        self._warmup_transactions = warmup_transactions
         self._client_stack = ExitStack()
         self._client: JavaLoad | None = None
         self._brokers: dict[str, ServerProcess] = {}
@@ -41,16 +46,34 @@ class Pool:
 
     def brokers(self, setting: Setting) -> Mapping[str, ServerProcess]:
         """Return a warm broker of each of `setting.systems`. A broker that has exited is replaced."""
+        found: dict[str, ServerProcess] = {}
         for name in setting.systems:
-            known = self._brokers.get(name)
-            if known is None or known.process is None or known.process.poll() is not None:
-                setting.say(f"warming up {name}")
-                with _ended_on_error(self._setting.system(name)) as broker:
-                    warm_up(
-                        self.client(), {name: broker.start()}, self._warmup_s * _WARMUP_SHARE.get(name, 1)
-                    )
-                self._brokers[name] = broker
-        return {name: self._brokers[name] for name in setting.systems}
+            if name in (KAFKA, KAFKA_FLUSH):
+                found[name] = KafkaMode(self._warm(setting, KAFKA), flushes=name == KAFKA_FLUSH)
+            else:
+                found[name] = self._warm(setting, name)
+        if KAFKA in found:
+            found[KAFKA].select()  # for workloads that bring their own client
+        return found
+
+    def _warm(self, setting: Setting, name: str) -> ServerProcess:
+        known = self._brokers.get(name)
+        if known is not None and known.process is not None and known.process.poll() is None:
+            return known
+        shape = {"topic": TOPIC, "partitions": PARTITIONS}
+        left = self._warmup_transactions // (_SEALOG_SHARE if name == SEALOG else 1)
+        producers = min(_PRODUCERS, max(left, 1))
+        with setting.warming_up(), _ended_on_error(self._setting.system(name)) as broker:
+            load = self.client()
+            load.ask("topic", broker.start(), **shape)
+            while left > 0:
+                setting.say(f"warming up {name}: {left:,} transactions to go")
+                length = {"seconds": min(_ROUND_S, 0.3 + left / 2_000), "warmup_s": 0}
+                left -= len(
+                    load.ask("concurrent", broker, **shape, **length, width=WIDTH, producers=producers)["txn"]
+                )
+        self._brokers[name] = broker
+        return broker
 
     def stop_client(self) -> None:
         """Kill the client, which may be in the middle of a request after a failure."""

@@ -9,6 +9,7 @@ import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from bench.pool import Pool
@@ -16,15 +17,17 @@ from bench.report import Report
 from bench.setting import Setting
 from bench.workloads import ON_SHARED_BROKERS, WORKLOADS
 
-WARMUP_S = {"TINY": 0.1, "QUICK": 25.0, "FULL": 90.0}
-"""By size: for how long the shared Kafka broker runs transactions before anything is measured."""
-TIME_LIMIT_S = {"TINY": 300, "QUICK": 180, "FULL": 3600}
-"""By size: when a workload counts as hung. That includes starting the brokers that it is the first to use."""
+WARMUP_TRANSACTIONS = {"TINY": 2, "QUICK": 45_000, "FULL": 200_000}
+"""By size: what a shared Kafka broker runs before anything is measured. Its JIT compiler rests after about 35,000."""
+TIME_LIMIT_S = {"TINY": 300, "QUICK": 420, "FULL": 3600}
+"""By size: when a workload counts as hung. Starting and warming up a broker has a limit of its own."""
+WARMUP_LIMIT_S = 1200
 
 
 def run(report: Report, setting: Setting, names: Sequence[str], size: str, file: Path) -> None:
     """Add each workload's result, or its name if it fails, to `report`, and save that to `file` each time."""
-    with Pool(setting, WARMUP_S[size]) as pool:
+    setting = replace(setting, warming_up=partial(_time_limit, WARMUP_LIMIT_S))
+    with Pool(setting, WARMUP_TRANSACTIONS[size]) as pool:
         for name in names:
             began = time.monotonic()
             if name not in ON_SHARED_BROKERS:
@@ -48,14 +51,16 @@ def run(report: Report, setting: Setting, names: Sequence[str], size: str, file:
 
 @contextmanager
 def _time_limit(seconds: int) -> Iterator[None]:
+    """Raise RuntimeError in the block after `seconds`. An enclosing limit is suspended meanwhile."""
+
     def expire(*_: object) -> None:
         # Not TimeoutError: that is an OSError, which code that polls a socket would ignore.
         raise RuntimeError(f"the workload took more than {seconds} s")
 
     previous = signal.signal(signal.SIGALRM, expire)
-    signal.alarm(seconds)
+    suspended_s = signal.alarm(seconds)
     try:
         yield
     finally:
-        signal.alarm(0)
+        signal.alarm(suspended_s)
         signal.signal(signal.SIGALRM, previous)

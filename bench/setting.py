@@ -6,7 +6,7 @@ import itertools
 import math
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeVar
 from bench.load import JavaLoad
 from bench.report import percentile, shown
 from bench.systems import shims
-from bench.systems.kafka import KafkaProcess
+from bench.systems.kafka import FLUSH_INTERVAL, KafkaProcess
 from bench.systems.sealog import SealogProcess
 from bench.systems.server_process import ServerProcess
 
@@ -53,12 +53,19 @@ class Shared(Protocol):
 
 @dataclass(slots=True)
 class Setting:
-    """The environment of a workload. `folder` holds the brokers' data, and `say` prints a progress line."""
+    """The environment of a workload.
+
+    Attributes:
+        folder: Holds the brokers' data.
+        say: Prints a progress line.
+        warming_up: Returns a context whose duration does not count against the workload's time limit.
+    """
 
     folder: Path
     systems: Sequence[str] = tuple(SYSTEMS)
     say: Callable[[str], None] = print
     shared: Shared | None = None
+    warming_up: Callable[[], AbstractContextManager[None]] = nullcontext
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def client(self) -> JavaLoad:
@@ -95,7 +102,7 @@ class Setting:
             return SealogProcess(data, env=env, settings=settings)
         own = _KAFKA_SETTINGS | dict(kafka_settings or {})
         if name == KAFKA_FLUSH:
-            own["log.flush.interval.messages"] = "1"
+            own[FLUSH_INTERVAL] = "1"
         if name == KAFKA_TUNED:
             own["add.partitions.to.txn.retry.backoff.ms"] = "1"
         return KafkaProcess(data, env=env, settings=own, heap="2g")
@@ -117,17 +124,18 @@ class Samples:
     rounds: list[list[float]] = field(default_factory=list)
     client_cpu_ms: float = math.nan
     broker_cpu_ms: float = math.nan
-    """CPU time per measured value."""
+    jit_cpu_ms: float = math.nan
+    """CPU time per measured value. The broker's JIT compiler threads count only towards the last."""
 
     @classmethod
     def of_times(cls, answers: Sequence[Mapping[str, Any]], name: str) -> Samples:
         """Build samples in milliseconds from the microsecond timings under `name` in each round's response."""
         rounds = [[micros / 1000 for micros in answer[name]] for answer in answers]
-        client, broker = (
+        client, broker, jit = (
             percentile([ratio(answer.get(whose, math.nan), len(answer[name])) for answer in answers], 50)
-            for whose in ("client_cpu_ms", "broker_cpu_ms")
+            for whose in ("client_cpu_ms", "broker_cpu_ms", "jit_cpu_ms")
         )
-        return cls(rounds, client, broker)
+        return cls(rounds, client, broker, jit)
 
     @classmethod
     def of_rates(cls, rates: Iterable[float]) -> Samples:

@@ -49,8 +49,9 @@ def run(folder: Path, *, topic_counts: Sequence[int], idle_s: float) -> Result:
 
 def _measure(folder: Path, topics: int, idle_s: float) -> dict[str, Cell]:
     found: dict[str, Cell] = {}
-    groups = topics * PARTITIONS + 1
     with SealogCluster(folder) as cluster:
+        # Also the metadata group, and one range of coordinator shards per node.
+        groups = topics * PARTITIONS + 1 + len(cluster.nodes)
         controller = cluster.leader()[0]
 
         def wait_until_all(condition: Callable[[Range], bool]) -> Sequence[Range]:

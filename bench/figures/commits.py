@@ -1,8 +1,7 @@
 """Commit latency on one node and on three, in units of flush delay and round-trip time.
 
 On a cluster, a record waits for one flush, which runs on all nodes in parallel, and one round trip between nodes. A
-commit
-waits for one flush and two round trips, unless the range leader is also the controller.
+commit waits for one flush and two round trips, unless the range leader is also the coordinator.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ def run(folder: Path, *, cases: tuple[tuple[int, float, float], ...], turns: int
         "One Java producer sends one 1 KB record per iteration to one partition. Times are p50, in milliseconds. "
         "The flush delay is added to every flush. The RTT applies between nodes, not to the client. The last column "
         "is the extra latency of a plain record over the same cluster size without delays, in units of flush + RTT. "
-        "A commit contacts the range leader, and a transaction's first write contacts the controller; each costs a "
+        "A commit contacts the range leader, and a transaction's first write contacts the coordinator; each costs a "
         "round trip when these are different nodes.",
     )
     table = Table(

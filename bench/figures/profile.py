@@ -34,7 +34,8 @@ PARTS: Mapping[str, tuple[str, ...]] = {
     "wire": ("wire/",),
     "handlers": ("broker/api/", "broker/net/"),
     "log": ("storage/",),
-    "metadata": ("txn/store/",),
+    "metadata": ("txn/store/", "broker/coordinator/"),
+    "Raft": ("raftish/", "broker/replicas/raft/"),
     "transactions": ("txn/",),
     WAITING: ("asyncio/runners.py",),
 }

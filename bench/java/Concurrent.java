@@ -62,7 +62,10 @@ final class Concurrent {
             new Concurrent(request).measure(open, threads, answer);
         } finally {
             threads.shutdownNow();
-            open.forEach(producer -> producer.close(Duration.ofSeconds(1)));
+            ExecutorService closing = Executors.newCachedThreadPool();
+            open.forEach(producer -> closing.submit(() -> producer.close(Duration.ofSeconds(1))));
+            closing.shutdown();
+            closing.awaitTermination(1, TimeUnit.MINUTES);
         }
     }
 

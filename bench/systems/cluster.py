@@ -129,10 +129,18 @@ class KafkaCluster(Cluster):
     """A Kafka cluster of combined broker and controller nodes, with min.insync.replicas set to a majority."""
 
     def __init__(
-        self, folder: Path, size: int = 3, *, settings: Mapping[str, str] | None = None, heap: str = "1g"
+        self,
+        folder: Path,
+        size: int = 3,
+        *,
+        settings: Mapping[str, str] | None = None,
+        heap: str = "1g",
+        env: Mapping[str, str] | None = None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
-        nodes = {node: KafkaProcess(folder / f"node-{node}", heap=heap) for node in range(1, size + 1)}
+        nodes = {
+            node: KafkaProcess(folder / f"node-{node}", heap=heap, env=env) for node in range(1, size + 1)
+        }
         voters = ",".join(f"{number}@127.0.0.1:{node.controller_port}" for number, node in nodes.items())
         count = str(size)
         for number, node in nodes.items():

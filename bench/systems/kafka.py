@@ -15,6 +15,8 @@ from bench.systems.server_process import CHECKOUT, ServerProcess, free_port
 CACHE = CHECKOUT / ".cache" / "kafka"
 POM = Path(__file__).with_name("kafka-pom.xml")
 VERSION = "4.3.1"
+FLUSH_INTERVAL = "log.flush.interval.messages"
+QUICK_COMPILER_ONLY = "-XX:TieredStopAtLevel=1"
 CLUSTER_ID = "c2VhbG9nLWNvbXBhcmlzb24"[:22]
 
 
@@ -62,6 +64,7 @@ class KafkaProcess(ServerProcess):
             f"-Xmx{self.heap}",
             "-XX:+UseG1GC",
             "-XX:MaxGCPauseMillis=20",
+            "-XX:-UseDynamicNumberOfCompilerThreads",  # see bench/java/ProcessorTime.java
             "-cp",
             f"{self.jars}/*",
         ]
@@ -100,7 +103,16 @@ class KafkaProcess(ServerProcess):
         self.data.parent.mkdir(parents=True, exist_ok=True)
         self._properties.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
         subprocess.run(
-            [*self._java, "kafka.tools.StorageTool", "format", "-t", CLUSTER_ID, "-c", str(self._properties)],
+            [
+                *self._java,
+                QUICK_COMPILER_ONLY,
+                "kafka.tools.StorageTool",
+                "format",
+                "-t",
+                CLUSTER_ID,
+                "-c",
+                str(self._properties),
+            ],
             check=True,
             stdout=subprocess.DEVNULL,
         )

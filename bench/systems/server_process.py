@@ -73,6 +73,9 @@ class ServerProcess(ABC):
     @abstractmethod
     def command(self) -> Sequence[str]: ...
 
+    def select(self) -> None:  # noqa: B027 - most systems have their process to themselves
+        """Prepare for a measurement. A system that shares its process with another one applies its settings."""
+
     def launch(self) -> None:
         """Start the process without waiting for it to become ready."""
         assert self.process is None, "the process is running"

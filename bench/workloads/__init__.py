@@ -25,12 +25,13 @@ from bench.workloads import (
 )
 
 ON_SHARED_BROKERS: dict[str, ModuleType] = {
-    "latency": latency,
-    "concurrent": concurrent,
+    "concurrent": concurrent,  # First, because the warm-up runs the same transactions.
     "fixed-rate": fixed_rate,
+    "latency": latency,
     "end-to-end": end_to_end,
     "pipeline": pipeline,
     "bulk": bulk,
+    "spark": spark,
     "idle-partitions": idle_partitions,  # Last, because its partitions would slow down the others.
 }
 """These use `Setting.warm`."""
@@ -40,13 +41,12 @@ WORKLOADS: dict[str, ModuleType] = ON_SHARED_BROKERS | {
     "isolation": isolation,
     "footprint": footprint,
     "growth": growth,
-    "spark": spark,
     "link": link,
     "security": security,
 }
 
 IN_QUICK_RUN = (
     *(name for name in ON_SHARED_BROKERS if name != "end-to-end"),
-    *("cluster", "isolation", "footprint", "growth", "spark"),
+    *("cluster", "isolation", "footprint", "growth"),
 )
 """What `--quick` runs unless `--only` names others."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 
@@ -69,14 +69,14 @@ def run(
     result = Result(
         "bulk",
         "Bulk",
-        f"{megabytes:,} MB of values per run (half that for 100-byte records), acks=all, 64 KB batches, linger 5 ms. "
+        f"{megabytes:,} MB of values per run (half that for 100-byte records, and half again for Kafka with flush), "
+        "acks=all, 64 KB batches, linger 5 ms. "
         f"Rates are in MB/s: median (worst .. best) of {rounds} produce runs or {reads} consume runs. Cold runs start "
         "with the files evicted from the page cache. CPU is in milliseconds per megabyte; the client's is measured "
         "against sealog.",
     )
-    columns = ["records", *setting.systems, "sealog / Kafka"]
-    columns += [f"CPU, {whose}" for whose in ("client", *setting.systems)]
-    sent, read = result.tables = [Table("produce", columns), Table("consume", columns)]
+    readers = setting.without(KAFKA_FLUSH).systems  # Flushes make no difference to reads.
+    sent, read = result.tables = [_table("produce", setting.systems), _table("consume", readers)]
     systems = _Systems(setting.client(), setting.warm(), megabytes)
     compared: dict[tuple[str, str], list[Target]] = {}
 
@@ -101,9 +101,9 @@ def run(
             )
             compare("produce", case, rates, KAFKA, 0.9)
             compare("produce", case, rates, KAFKA_FLUSH, 2)
-        alternate(setting.systems, 3 if is_new else 1, partial(systems.consume, plain, False))
+        alternate(readers, 3 if is_new else 1, partial(systems.consume, plain, False))
         for how in ("cached", "cold"):
-            runs = alternate(setting.systems, reads, partial(systems.consume, plain, how == "cold"))
+            runs = alternate(readers, reads, partial(systems.consume, plain, how == "cold"))
             compare(f"consume {how}", plain, _add(result, read, f"{plain}, {how}", runs), KAFKA, 1)
     for targets in compared.values():
         worst = min(targets, key=lambda target: target.value)
@@ -111,6 +111,12 @@ def run(
         worst.text += f" (the worst of {len(targets)} cases)"
         result.targets += targets
     return result
+
+
+def _table(title: str, systems: Sequence[str]) -> Table:
+    return Table(
+        title, ["records", *systems, "sealog / Kafka", *(f"CPU, {one}" for one in ("client", *systems))]
+    )
 
 
 def _add(result: Result, table: Table, what: str, runs: dict[str, list[Throughput]]) -> dict[str, float]:
@@ -144,7 +150,8 @@ class _Systems:
         topic = self._topics[name][case] = f"bulk-{next(self._numbers)}"
         self._load.ask("topic", self._running[name], topic=topic, partitions=case.partitions)
         os.sync()
-        return case.produce(self._load, self._running[name], topic, self._megabytes)
+        megabytes = -(-self._megabytes // 2) if name == KAFKA_FLUSH else self._megabytes
+        return case.produce(self._load, self._running[name], topic, megabytes)
 
     def consume(self, case: Case, cold: bool, name: str) -> Throughput:
         if cold:

@@ -15,12 +15,19 @@ from bench.load import JavaLoad, LoadFailed
 from bench.report import Result, Table, Target, percentile
 from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.cluster import Cluster, KafkaCluster, SealogCluster
+from bench.systems.kafka import QUICK_COMPILER_ONLY
 
 TINY = {"producers": (2,), "seconds": 0.3, "warmup_s": 0.1, "megabytes": 1, "rounds": 1}
-QUICK = {"producers": (16,), "seconds": 2.0, "warmup_s": 30.0, "megabytes": 0, "rounds": 2}
-FULL = {"producers": (1, 16), "seconds": 6.0, "warmup_s": 90.0, "megabytes": 150, "rounds": 3}
+QUICK = {
+    "producers": (16,),
+    "seconds": 2.0,
+    "warmup_s": 20.0,
+    "megabytes": 0,
+    "rounds": 2,
+    "optimizing": False,
+}
+FULL = {"producers": (1, 16), "seconds": 6.0, "warmup_s": 300.0, "megabytes": 150, "rounds": 3}
 
-MAKERS: dict[str, Callable[[Path], Cluster]] = {SEALOG: SealogCluster, KAFKA: KafkaCluster}
 SINGLE = "sealog, single broker"
 TOPIC = "txn"
 WIDTH = 4
@@ -31,11 +38,12 @@ SPREADS = {"one leader": False, "three leaders": True}
 
 @dataclass(frozen=True, slots=True)
 class _Placed:
-    """A running cluster, the leader of each partition of `TOPIC`, and the producers' transactional ids."""
+    """A running cluster, the leader of each partition of `TOPIC`, and the transactional ids and their coordinators."""
 
     cluster: Cluster
     leaders: list[int]
     ids: list[str]
+    coordinators: list[int]
 
 
 def run(
@@ -46,35 +54,54 @@ def run(
     warmup_s: float,
     megabytes: int,
     rounds: int,
+    optimizing: bool = True,
 ) -> Result:
-    """`megabytes` is the size of a bulk run, or 0 for none."""
+    """Measure both clusters, and a single sealog broker.
+
+    Args:
+        megabytes: The size of a bulk run, or 0 for none.
+        optimizing: Whether Kafka uses the JVM's optimizing compiler. Three nodes on a small machine need minutes to
+            gain from it, and until then it makes them slower.
+    """
     result = Result(
         "cluster",
         "Three nodes",
         "Three nodes of each system on this machine, with replication factor 3. sealog responds once a majority has "
         "flushed. Kafka (min.insync.replicas=2) responds once all in-sync replicas have the data in memory. Placement "
         "is fixed: each node leads one block of adjacent partitions, and the producers are spread evenly over the "
-        f"nodes that coordinate transactions. A transaction writes a 1 KB record to each of {WIDTH} partitions, which "
+        f"nodes as coordinators. A transaction writes a 1 KB record to each of {WIDTH} partitions, which "
         f"have one leader or three. Rates are medians of {rounds} rounds of {seconds:g} s. Latencies and CPU time per "
-        "transaction, over all nodes, are in milliseconds.",
+        "transaction, over all nodes, are in milliseconds. Kafka's JIT compiler threads have their own column.",
     )
     table = Table(
-        "transactions", ["system", "producers", "partitions on", "transactions/s", "p50", "p99", "CPU"]
+        "transactions",
+        ["system", "producers", "partitions on", "transactions/s", "p50", "p99", "CPU", "CPU, JIT"],
     )
     result.tables.append(table)
     load = setting.client()
+    env = {} if optimizing else {"JDK_JAVA_OPTIONS": QUICK_COMPILER_ONLY}
+    makers: dict[str, Callable[[Path], Cluster]] = {
+        SEALOG: SealogCluster,
+        KAFKA: partial(KafkaCluster, env=env),
+    }
+    if KAFKA in setting.systems and not optimizing:
+        result.notes.append(
+            f"The Kafka nodes ran with `{QUICK_COMPILER_ONLY}`, which is faster in a run this short. Nodes that "
+            "have run for many minutes with the optimizing compiler are faster still, so the ratios to Kafka flatter "
+            "sealog."
+        )
     with ExitStack() as stack:
         placed = {}
-        for name in (name for name in MAKERS if name in setting.systems):
+        for name in (name for name in makers if name in setting.systems):
             setting.say(f"cluster: warming up {name}")
-            placed[name] = _place(
-                load, stack.enter_context(MAKERS[name](setting.new_folder(name))), max(producers)
-            )
-            length = warmup_s if name == KAFKA else warmup_s / 15
-            _transact(result, load, placed[name], producers=max(producers), spread=True, seconds=length)
+            with setting.warming_up():
+                cluster = stack.enter_context(makers[name](setting.new_folder(name)))
+                placed[name] = _place(load, cluster, max(producers))
+                length = warmup_s if name == KAFKA else warmup_s / 15
+                _transact(result, load, placed[name], producers=max(producers), spread=True, seconds=length)
         single = Cluster({1: stack.enter_context(setting.system(SEALOG))})
         load.ask("topic", single, topic=TOPIC, partitions=sum(BLOCKS))
-        systems = placed | {SINGLE: _Placed(single, [], [])}
+        systems = placed | {SINGLE: _Placed(single, [], [], [])}
 
         def measure(count: int, spread: bool, name: str) -> dict[str, Any]:
             return _transact(result, load, systems[name], producers=count, spread=spread, seconds=seconds)
@@ -85,7 +112,7 @@ def run(
             rates = {name: percentile([one["per_second"] for one in found[name]], 50) for name in found}
             times = {name: Samples.of_times(found[name], "txn") for name in found}
             table.rows += [
-                [name, count, where, rates[name], ms.p50, ms.p99, ms.broker_cpu_ms]
+                [name, count, where, rates[name], ms.p50, ms.p99, ms.broker_cpu_ms, ms.jit_cpu_ms]
                 for name, ms in times.items()
             ]
             if count == max(producers):
@@ -93,18 +120,20 @@ def run(
         for name, one in placed.items():
             if load.ask("describe", one.cluster, topic=TOPIC)["leaders"] != one.leaders:
                 result.notes.append(f"The leaders of {name} moved during the run.")
+            if placement.coordinators(one.cluster, one.ids) != one.coordinators:
+                result.notes.append(f"The coordinators of {name} moved during the run.")
         if megabytes:
             result.tables.append(_bulk(load, placed, megabytes, rounds))
     return result
 
 
 def _place(load: JavaLoad, cluster: Cluster, producers: int) -> _Placed:
-    nodes = placement.nodes_in_order(cluster)
+    nodes = sorted(cluster.nodes)
+    coordinators = [nodes[number % len(nodes)] for number in range(producers)]
+    ids = placement.transactional_ids(cluster, coordinators)
     replicas = placement.assignment(nodes, BLOCKS)
     load.ask("topic", cluster, topic=TOPIC, partitions=len(replicas), assignment=replicas)
-    return _Placed(
-        cluster, [one[0] for one in replicas], placement.transactional_ids(cluster, nodes, producers)
-    )
+    return _Placed(cluster, [one[0] for one in replicas], ids, coordinators)
 
 
 def _transact(

@@ -21,10 +21,11 @@ def run(setting: Setting, *, producers: tuple[int, ...], seconds: float, rounds:
         "Concurrent transactions",
         f"Each producer has a thread and {WIDTH} partitions of one topic; one 1 KB record to each of them per "
         f"transaction, back to back. Rates are medians of {rounds} rounds of {seconds:g} s; latencies, and processor "
-        "time for each transaction (CPU), in milliseconds.",
+        "time for each transaction (CPU), in milliseconds. The broker's CPU time leaves out its JIT compiler "
+        "threads, which have their own column.",
     )
     columns = ["system", "producers", "transactions/s", "spread", "rate, sealog / this system"]
-    table = Table("", [*columns, "p50", "p99", "CPU, client", "CPU, broker"])
+    table = Table("", [*columns, "p50", "p99", "CPU, client", "CPU, broker", "CPU, JIT"])
     shape = {"topic": TOPIC, "partitions": PARTITIONS, "width": WIDTH, "seconds": seconds}
     load, systems = setting.client(), setting.warm()
 
@@ -38,7 +39,8 @@ def run(setting: Setting, *, producers: tuple[int, ...], seconds: float, rounds:
         times = {name: Samples.of_times(found[name], TXN) for name in systems}
         for name, ms in times.items():
             rate = [rates[name].p50, rates[name].spread, ratio(rates[SEALOG].p50, rates[name].p50)]
-            table.rows.append([name, count, *rate, ms.p50, ms.p99, ms.client_cpu_ms, ms.broker_cpu_ms])
+            times_ms = [ms.p50, ms.p99, ms.client_cpu_ms, ms.broker_cpu_ms, ms.jit_cpu_ms]
+            table.rows.append([name, count, *rate, *times_ms])
         result.raw[str(count)] = {name: rates[name].rounds for name in systems}
         if KAFKA in systems and count == producers[-1]:
             what = f"{count} producers, {WIDTH} partitions"

@@ -6,18 +6,26 @@ from functools import partial
 from typing import Any
 
 from bench.report import Plot, Result, Table
-from bench.setting import KAFKA_TUNED, Samples, Setting, alternate
+from bench.setting import KAFKA_FLUSH, KAFKA_TUNED, Samples, Setting, alternate
 from bench.workloads.turns import PARTITIONS, TOPIC, TXN
 
 TINY = {"rates": (50,), "producers": 2, "seconds": 0.2, "rounds": 1}
-QUICK = {"rates": (300, 1000), "producers": 32, "seconds": 3.5, "rounds": 1}
+QUICK = {"rates": (300, 1000), "producers": 32, "seconds": 3.5, "rounds": 1, "with_flush": False}
 FULL = {"rates": (100, 300, 1000, 2000), "producers": 64, "seconds": 15.0, "rounds": 3}
 
 WIDTH = 4
 PERCENTILES = (50, 90, 99, 99.9)
 
 
-def run(setting: Setting, *, rates: tuple[int, ...], producers: int, seconds: float, rounds: int) -> Result:
+def run(
+    setting: Setting,
+    *,
+    rates: tuple[int, ...],
+    producers: int,
+    seconds: float,
+    rounds: int,
+    with_flush: bool = True,
+) -> Result:
     result = Result(
         "fixed-rate",
         "Transactions at a fixed rate",
@@ -29,6 +37,8 @@ def run(setting: Setting, *, rates: tuple[int, ...], producers: int, seconds: fl
     table = Table(
         "", ["system", "rate, /s", "transactions", "unsent", *(f"p{one:g}" for one in PERCENTILES), "max"]
     )
+    if not with_flush:
+        setting = setting.without(KAFKA_FLUSH)
     load, systems = setting.client(), setting.without(KAFKA_TUNED).warm()
     shape = {"topic": TOPIC, "partitions": PARTITIONS, "width": WIDTH, "producers": producers}
 

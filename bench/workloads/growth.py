@@ -15,6 +15,7 @@ from bench.load import JavaLoad
 from bench.raw import RawConnection, open_transaction
 from bench.report import Plot, Result, Table, Target
 from bench.setting import SEALOG, Setting, ratio
+from bench.systems.cluster import Cluster
 from bench.systems.server_process import ServerProcess
 from bench.workloads.turns import TXN, measure, warm_up
 
@@ -58,7 +59,8 @@ def run(setting: Setting, *, steps: dict[str, tuple[int, ...]], seconds: float, 
     for dimension, counts in steps.items():
         setting.say(f"growth: {dimension}")
         with ExitStack() as held:
-            pair = {name: held.enter_context(setting.system(SEALOG)) for name in (WITH, WITHOUT)}
+            pair = {name: setting.system(SEALOG) for name in (WITH, WITHOUT)}
+            held.enter_context(Cluster(dict(enumerate(pair.values()))))  # starts both at once
             warm_up(load, pair, seconds)
             for before, count in pairwise((0, *counts)):
                 if count > before:

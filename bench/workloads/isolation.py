@@ -29,6 +29,7 @@ TOPIC, SLOW_TOPIC = "bystander", "slow"
 DELAY_MS = 30
 PAUSE_S = 0.05
 RATE = 200
+PRODUCERS = 8
 FETCH_BYTES = 1 << 19
 HEALTHY = "healthy disk"
 DELAYS_MS = {HEALTHY: (0, 0), "slow writes": (DELAY_MS, 0), "cold reads": (0, DELAY_MS)}
@@ -41,8 +42,9 @@ def run(setting: Setting, *, nodes: tuple[int, ...], megabytes: int, seconds: fl
         "Isolation from a slow range",
         f"Transactions on one topic arrive at {RATE} per second. Meanwhile a producer and a lagging consumer each send "
         f"a request to another topic every {PAUSE_S * 1000:g} ms. A preloaded library delays that topic's writes, or "
-        f"its reads that miss the page cache, by {DELAY_MS} ms. On three nodes, the transaction coordinator leads both "
-        "topics, and all replicas are slow. Latencies of the first topic's transactions are in milliseconds.",
+        f"its reads that miss the page cache, by {DELAY_MS} ms. On three nodes, one node leads both topics and "
+        "coordinates the transactions, and all replicas are slow. Latencies of the first topic's transactions are in "
+        "milliseconds.",
     )
     table = Table("", ["system", "the other range has", "p50", "p99", "max", "its requests"])
     control = setting.folder / "slowdisk"
@@ -82,8 +84,9 @@ class _Scene:
         self._cluster = cluster
         self._control = control
         self._seconds = seconds
-        nodes = placement.nodes_in_order(cluster)
-        self._leader = cluster.nodes[nodes[0]] if len(nodes) > 1 else cluster.nodes[1]
+        nodes = sorted(cluster.nodes)
+        self._leader = cluster.nodes[nodes[0]]
+        self._ids = placement.transactional_ids(cluster, nodes[:1] * PRODUCERS)
         where = {"assignment": [nodes]} if len(nodes) > 1 else {}
         load.ask("topic", cluster, topic=TOPIC, partitions=1, **where)
         load.ask("first", cluster, topic=TOPIC, transaction=True)
@@ -106,11 +109,11 @@ class _Scene:
     def measure(self, condition: str) -> dict[str, Any]:
         delays = " ".join(str(ms * 1000) for ms in DELAYS_MS[condition])
         self._control.write_text("\n".join([delays, *map(str, self._slow)]), encoding="utf-8")
-        shape = {"topic": TOPIC, "partitions": 1, "width": 1, "producers": 8, "rate": RATE}
+        shape = {"topic": TOPIC, "partitions": 1, "width": 1, "producers": PRODUCERS, "rate": RATE}
         requests: list[None] = []
         with self._repeating(self._produce, requests), self._repeating(self._fetch, requests):
             length = {"seconds": self._seconds, "warmup_s": self._seconds / 5}
-            answer = self._load.ask("concurrent", self._cluster, **shape, **length)
+            answer = self._load.ask("concurrent", self._cluster, **shape, **length, ids=self._ids)
         self._control.unlink()
         return answer | {"requests": len(requests)}
 

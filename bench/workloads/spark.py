@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack
 from importlib.metadata import version
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from bench.report import Result, Table, Target, percentile
-from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
+from bench.setting import KAFKA, KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.server_process import ServerProcess
 from bench.systems.spark import MASTER, SETTINGS, session
 
@@ -127,28 +126,22 @@ def _throughput(
         "sink": sink,
     }
     found: dict[str, dict[str, list[float]]] = {}
-    with ExitStack() as stack:
-        systems = {
-            name: stack.enter_context(setting.system(name))
-            for name in (SEALOG, KAFKA)
-            if name in setting.systems
-        }
-        ways = {OURS: (systems[SEALOG], "sealog")}
-        ways |= {CONNECTOR[name]: (system, "kafka") for name, system in systems.items()}
-        for system in systems.values():
-            for topic in ("in", "out-sealog", "out-kafka"):
-                _create(system, topic, PARTITIONS)
-            filling = spark.read.parquet(str(table)).write.format("kafka").options(**_options(system))
-            filling.option("topic", "in").mode("append").save()
-        for work, do in works.items():
-            setting.say(f"spark: {work}")
-            taken = alternate(list(ways), warmup + rounds, lambda name: rows / _seconds(lambda: do(name)))  # noqa: B023
-            found[work] = {name: rates[warmup:] for name, rates in taken.items()}
-        limit = [
-            rows
-            / _seconds(lambda: spark.read.parquet(str(table)).write.format("noop").mode("overwrite").save())
-            for _ in range(rounds)
-        ]
+    systems = setting.without(KAFKA_TUNED).without(KAFKA_FLUSH).warm()
+    ways = {OURS: (systems[SEALOG], "sealog")}
+    ways |= {CONNECTOR[name]: (system, "kafka") for name, system in systems.items()}
+    for system in systems.values():
+        for topic in ("in", "out-sealog", "out-kafka"):
+            _create(system, topic, PARTITIONS)
+        filling = spark.read.parquet(str(table)).write.format("kafka").options(**_options(system))
+        filling.option("topic", "in").mode("append").save()
+    for work, do in works.items():
+        setting.say(f"spark: {work}")
+        taken = alternate(list(ways), warmup + rounds, lambda name: rows / _seconds(lambda: do(name)))  # noqa: B023
+        found[work] = {name: rates[warmup:] for name, rates in taken.items()}
+    limit = [
+        rows / _seconds(lambda: spark.read.parquet(str(table)).write.format("noop").mode("overwrite").save())
+        for _ in range(rounds)
+    ]
     result.raw |= found | {"input to noop": limit}
     for work, least in (("source to noop", 1.5), ("source to Parquet", 1.0), ("sink", 1.0)):
         for name in list(ways)[1:]:

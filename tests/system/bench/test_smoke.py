@@ -91,7 +91,7 @@ def test_workload_runs_at_its_smallest_size(
         share(workload)
     systems = (SEALOG, KAFKA) if name in BESIDE_KAFKA else (SEALOG,)
     setting = Setting(tmp_path, systems, lambda _: None)
-    with pool.Pool(setting, warmup_s=0.1) as setting.shared:
+    with pool.Pool(setting, warmup_transactions=2) as setting.shared:
         result = workload.run(setting, **workload.TINY)
     check(result)
     said = {str(cell) for table in result.tables for row in [table.columns, *table.rows] for cell in row}

@@ -8,6 +8,7 @@ import pytest
 from pyspark.sql import SparkSession
 
 from bench import render
+from bench.pool import Pool
 from bench.setting import SEALOG, Setting
 from bench.workloads import spark as workload
 from tests.support.shim import require
@@ -21,7 +22,9 @@ def test_the_benchmark_reports_rates_and_commit_times(
     require("slowflush")
     require_program("mvn", "the Kafka connector's jars cannot be fetched")
     monkeypatch.setattr(workload, "session", lambda: nullcontext(spark))
-    result = workload.run(Setting(tmp_path, (SEALOG,), lambda _: None), **workload.TINY)
+    setting = Setting(tmp_path, (SEALOG,), lambda _: None)
+    with Pool(setting, warmup_transactions=0) as setting.shared:
+        result = workload.run(setting, **workload.TINY)
     rates, *commits = result.tables
     assert [row[0] for row in rates.rows] == [
         workload.OURS,
