@@ -27,7 +27,7 @@ TABLE = {
     "plain record": 122,
     "transaction of 1 partition": 689,
     "transaction of 10 partitions": 1166,
-    "fetch of 60 batches": 737,
+    "fetch of 60 batches": 214,
 }
 """Calls per operation."""
 JUMP = 1.10
