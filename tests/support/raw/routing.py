@@ -58,8 +58,8 @@ TO_ALL: Final = {"list_groups": "groups", "list_transactions": "transaction_stat
 class RoutingKafka(RawKafka):
     """One connection to each node of a cluster.
 
-    A request for partitions goes to the leader of the first one; it is not split. A request that any node can answer
-    goes to the first address. Nothing is retried.
+    A request for several partitions, groups or transactional ids goes to the leader or coordinator of the first one; it
+    is not split. A request that any node can answer goes to the first address. Nothing is retried.
 
     Args:
         bootstrap: The addresses of all nodes, separated by commas. With one address this is a plain `RawKafka`.
@@ -103,7 +103,7 @@ class RoutingKafka(RawKafka):
             return self._leader(values[TO_LEADER[api]][0])
         if api in TO_COORDINATOR:
             kind, field = TO_COORDINATOR[api]
-            key = values.get(field) or ""
+            key = _first_key(values, field)
             (found,) = self._look_up(
                 "find_coordinator", 4, key_type=kind, coordinator_keys=[key]
             ).coordinators
@@ -126,6 +126,13 @@ class RoutingKafka(RawKafka):
         if self._lookups is None:
             self._lookups = RawKafka(self._addresses[0], timeout_s=self._timeout_s)
         return self._lookups.call(api, version, **values)
+
+
+def _first_key(values: Mapping[str, Any], field: str) -> str:
+    for batched in ("groups", "group_ids", "groups_names", "transactional_ids", "transactions"):
+        for first in values.get(batched) or ():
+            return first if isinstance(first, str) else first[field]
+    return values.get(field) or ""
 
 
 def _first_partition(topic: Mapping[str, Any]) -> int:

@@ -37,7 +37,8 @@ KAFKA_SETTINGS = {
     # On a loaded machine the node must not lose its own session: its partitions would get other leader epochs.
     "broker.session.timeout.ms": "30000",
 }
-SEALOG_SETTINGS = ("auto_create_topics = false",)
+# One shard, like Kafka's one partition above, so that a request for several groups has one coordinator.
+SEALOG_SETTINGS = ("auto_create_topics = false", "coordinator_shards = 1")
 
 
 class Outcome(NamedTuple):
