@@ -90,7 +90,7 @@ class Scene:
         cluster = self.cluster
         groups = {number: member.host.groups[group] for number, member in cluster.members.items()}
         with (
-            patch.object(groups[node], "step"),
+            patch.object(groups[node].raft, "step"),
             patch.object(groups[node].raft, "tick", return_value=False),
         ):
             # A real pause would also stop the node heartbeats, which wakes quiescent followers.

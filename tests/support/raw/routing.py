@@ -132,7 +132,7 @@ def _first_key(values: Mapping[str, Any], field: str) -> str:
     for batched in ("groups", "group_ids", "groups_names", "transactional_ids", "transactions"):
         for first in values.get(batched) or ():
             return first if isinstance(first, str) else first[field]
-    return values.get(field) or ""
+    return values.get(field) or values.get("v3_and_below_transactional_id") or ""
 
 
 def _first_partition(topic: Mapping[str, Any]) -> int:

@@ -406,11 +406,12 @@ def test_transactional_offset_commits_are_validated_against_membership(
 
 def test_descriptions(raw: RawKafka, group: str, pair: Any) -> None:
     anna, _, (name, index), _ = pair
-    asked = [group, group + "-none", ""]
+    unknown = group + "#none"  # The same shard as `group`, so that one coordinator answers for both.
+    asked = [group, unknown, ""]
     response = raw.call("consumer_group_describe", 1, group_ids=asked, include_authorized_operations=True)
     found = {each.group_id: each for each in response.groups}
     assert found[""].error_code is ErrorCode.invalid_group_id
-    assert found[group + "-none"].error_code is ErrorCode.group_id_not_found
+    assert found[unknown].error_code is ErrorCode.group_id_not_found
     described = found[group]
     assert (described.error_code, described.group_state) == (ErrorCode.none, "Stable")
     assert described.group_epoch == described.assignment_epoch == anna.epoch
