@@ -61,7 +61,7 @@ def run(
     Args:
         megabytes: The size of a bulk run, or 0 for none.
         optimizing: Whether Kafka uses the JVM's optimizing compiler. Three nodes on a small machine need minutes to
-            gain from it, and until then it makes them slower.
+            gain from it, and until then it takes CPU time from them.
     """
     result = Result(
         "cluster",
@@ -86,8 +86,8 @@ def run(
     }
     if KAFKA in setting.systems and not optimizing:
         result.notes.append(
-            f"The Kafka nodes ran with `{QUICK_COMPILER_ONLY}`, which is faster in a run this short. Nodes that "
-            "have run for many minutes with the optimizing compiler are faster still, so the ratios to Kafka flatter "
+            f"The Kafka nodes ran with `{QUICK_COMPILER_ONLY}`, because the optimizing compiler would not finish in a "
+            "run this short. Nodes that have run for many minutes with it are faster, so the ratios to Kafka flatter "
             "sealog."
         )
     with ExitStack() as stack:
