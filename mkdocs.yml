@@ -74,5 +74,6 @@ nav:
       - internals/compiled-modules.md
       - internals/tiered-storage.md
       - internals/testing.md
+      - internals/model-checking.md
       - internals/performance.md
   - glossary.md

@@ -330,6 +330,7 @@ class MultiProducerTransactions:
         reply: OutcomeReply,
     ) -> None:
         """Once the deciding write is durable, expose the winners, reply, and abort the other members."""
+        unrecorded = len(chosen) + 1
 
         def durable(error: Exception | None) -> None:
             if error is not None:
@@ -350,7 +351,6 @@ class MultiProducerTransactions:
             if not unrecorded:
                 self._losers.discard(group, list(group.members.values()))
 
-        unrecorded = len(chosen) + 1
         group.busy = True
         self._store.when_durable(lsn, durable)
 

@@ -94,7 +94,7 @@ class History:
             if counts[value] != 1:
                 raise Violation(f"T1: {value} is committed, but the log has it {counts[value]} times")
         if sorted(kept, key=lambda value: value[:2]) != sorted(kept):
-            raise Violation(f"S2: the writes of a transaction are out of order: {kept}")
+            raise Violation(f"T1: the writes of a transaction are out of order: {kept}")
 
 
 def _check_clients(of: defaultdict[str, set[Fact]], committed: set[str]) -> None:

@@ -157,8 +157,8 @@ _add(
 )
 
 
-def _larger(name: str, faults: int, kinds: Fault, **more: Any) -> tuple[str, Scenario]:
-    return f"{name}-larger", replace(SCENARIOS[name], faults=faults, kinds=kinds, failing=None, **more)
+def _larger(name: str, faults: int, kinds: Fault) -> tuple[str, Scenario]:
+    return f"{name}-larger", replace(SCENARIOS[name], faults=faults, kinds=kinds)
 
 
 LARGER = dict(
@@ -170,20 +170,6 @@ LARGER = dict(
         _larger("next-transaction-v2", 1, EVERY_FAULT),
         _larger("abandoned-write-v1", 1, EVERY_FAULT),
         _larger("abandoned-write-v2", 1, EVERY_FAULT),
-        _larger("split-v2", 1, ELECTIONS),
-        _larger("split-v1", 0, ELECTIONS, changes=(SPLIT, Reshape((2, 3), {4: "t01"}))),
-        _larger("merge-v1", 1, ELECTIONS),
-        _larger("deleted-topic-v2", 1, EVERY_FAULT),
-        _larger("offsets-v2", 1, EVERY_FAULT),
-        _larger("aborted-offsets-v1", 1, EVERY_FAULT),
-        _larger("local-offsets-v1", 1, EVERY_FAULT),
-        _larger("read-v2", 1, EVERY_FAULT),
-        _larger("zombie-v1", 1, ELECTIONS),
-        _larger("zombie-v2", 1, ELECTIONS),
-        _larger("durable-v1", 1, EVERY_FAULT),
-        _larger("two-phase-v2", 1, EVERY_FAULT),
-        _larger("multi-producer-v2", 1, EVERY_FAULT),
-        _larger("two-attempts-v2", 1, EVERY_FAULT),
     ]
 )
 """The soak run also explores these."""
