@@ -62,14 +62,15 @@ def first_seq(shard: int, term: int) -> int:
     return (shard << _SHARD_SHIFT) + (term << _TERM_SHIFT) + 1
 
 
+def seqs_of_term(shard: int, term: int) -> range:
+    """Return all txn_seqs of a coordinator term. A term that does not fit its field has none."""
+    first = first_seq(shard, term)
+    return range(first, min(first_seq(shard, term + 1), first_seq(shard + 1, 0)) - 1)
+
+
 def shard_of_seq(txn_seq: int) -> int:
     """Return the coordinator shard of a transaction."""
     return txn_seq >> _SHARD_SHIFT
-
-
-def term_of(txn_seq: int) -> int:
-    """Return the coordinator term in which a transaction began."""
-    return (txn_seq & ((1 << _SHARD_SHIFT) - 1)) >> _TERM_SHIFT
 
 
 def shard_participant(shard: int) -> int:

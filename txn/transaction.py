@@ -115,8 +115,11 @@ class Transaction:
     key: TxnKey = field(init=False)
     name_bytes: int = field(init=False)
     """An upper bound of what `partitions` and `groups` add to the record."""
+    _listed: list[list[str | int]] = field(init=False)
+    """`partitions` as the record has them. Every Join writes the record, and sorting 20,000 anew takes 30 ms."""
 
     def __post_init__(self) -> None:
+        self._listed = list(map(list, sorted(self.partitions))) if self.partitions else []
         self.key = self.producer_id, self.epoch, self.txn_seq
         self.name_bytes = name_bytes(self.partitions, self.groups) if self.partitions or self.groups else 0
 
@@ -144,6 +147,16 @@ class Transaction:
             )
         self.state = state
 
+    def add_partitions(self, added: set[TopicPartition]) -> None:
+        """Add partitions that the transaction does not have yet."""
+        self.partitions |= added
+        # A new list, because the store's last record still refers to the old one.
+        self._listed = sorted([*self._listed, *map(list, added)])
+
+    def forget_topic(self, name: str) -> None:
+        self.partitions -= {at for at in self.partitions if at[0] == name}
+        self._listed = [at for at in self._listed if at[0] != name]
+
     def header(self) -> dict[str, Any]:
         """Return the record for `/txn/`."""
         is_open = self.state is State.OPEN
@@ -153,7 +166,7 @@ class Transaction:
             "created_ms": self.created_ms,
             "deadline_ms": self.deadline_ms,
             "finalized_ms": self.finalized_ms,
-            "partitions": list(map(list, sorted(self.partitions))) if is_open else [],
+            "partitions": self._listed if is_open else [],
             "groups": sorted(self.groups) if is_open else [],
             "member": list(self.membership) if self.membership else None,
             "joined": list(map(list, self.joined.values())),

@@ -176,7 +176,7 @@ class ShardManager:
         self._notify(shard.number)
 
     def _step_down(self, group: int, term: RangeTerm) -> None:
-        """Give up a range that has lost a record. Its shards can be loaded again only in a later term."""
+        """Give up a range that has lost a record or needs new txn_seqs. Its shards are loaded again in a later term."""
         if self._terms.get(group) is term:
             self._end(group)
             if term.range.group is not None:

@@ -56,7 +56,7 @@ class RangeTerm:
 
     Args:
         on_serving: Called with each shard when its load is committed.
-        on_broken: See `ShardJournal`.
+        on_broken: Must end the Raft term. Called as `ShardJournal` describes, and before a shard's txn_seqs run out.
 
     Attributes:
         stores: The loaded shards by number, including those that do not serve yet.
@@ -181,6 +181,7 @@ class RangeTerm:
     def _start(self, number: int, store: MetaStore) -> None:
         loss_term = self._host.loss_term(self._group, number)
         shard = self._host.make_shard(store, number, self.term, loss_term, self._tasks)
+        shard.coordinator.open.end_term = partial(self._scheduler.call_soon, self._on_broken)
         self._shards.append(shard)
 
         def committed(error: Exception | None) -> None:

@@ -90,7 +90,7 @@ class Coordinator:
             scheduler,
             self._ids,
             ending,
-            first_seq=keys.first_seq(shard, term),
+            seqs=keys.seqs_of_term(shard, term),
             max_open=config.max_open_transactions,
             max_open_per_owner=config.max_open_transactions_per_principal,
             totals=totals,
@@ -168,7 +168,7 @@ class Coordinator:
         for group in self.multi_producer:
             living += group.members.values()
         for transaction in living:
-            transaction.partitions -= {at for at in transaction.partitions if at[0] == name}
+            transaction.forget_topic(name)
 
     def close(self) -> None:
         """Cancel all timers."""

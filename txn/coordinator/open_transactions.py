@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Final
 
 from storage.io.clock import Scheduler, Timer
 from storage.io.histogram import stopwatch
@@ -23,6 +23,9 @@ from wire.errors import ErrorCode, KafkaError
 
 MAX_TIMER_MS = 60_000
 
+SPARE_SEQS: Final = 1 << 20
+"""A term ends with this many txn_seqs left, far more than transactions can begin until it has ended."""
+
 
 class OpenTransactions:
     """Tracks the open transactions. Each `reply` is called exactly once, synchronously or later."""
@@ -34,7 +37,7 @@ class OpenTransactions:
         identities: Identities,
         ending: CommitProtocol,
         *,
-        first_seq: int,
+        seqs: range,
         max_open: int,
         max_open_per_owner: int,
         totals: NodeTotals,
@@ -54,7 +57,10 @@ class OpenTransactions:
         """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
         self.count = 0
         """The number of transactions that are open or ending."""
-        self._next_seq = first_seq
+        self.end_term: Callable[[], None] = lambda: None
+        """Called once, when the term's txn_seqs are about to run out. A later term has new ones."""
+        self._next_seq = seqs.start
+        self._end_seq = seqs.stop
         self._timer: Timer | None = None
         self._timer_at_ms = 0
 
@@ -84,6 +90,11 @@ class OpenTransactions:
 
     def begin(self, held: TransactionalId) -> Transaction:
         """Begin a transaction for an id that has none. Raises KafkaError with POLICY_VIOLATION at a limit."""
+        if self._next_seq >= self._end_seq:
+            # The next number would name another term or shard, whose coordinator would call the transaction aborted.
+            raise KafkaError(
+                ErrorCode.policy_violation, "the coordinator shard has used up its transaction numbers"
+            )
         if self._totals.open_transactions() >= self._max_open:
             raise KafkaError(
                 ErrorCode.policy_violation,
@@ -103,6 +114,8 @@ class OpenTransactions:
         )
         transaction.durable = held.durable
         self._next_seq += 1
+        if self._end_seq - self._next_seq == SPARE_SEQS:
+            self.end_term()
         held.open = transaction
         self._ids.used(held)
         self.count += 1

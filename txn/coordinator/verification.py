@@ -103,7 +103,7 @@ class Verification:
             )
             raise KafkaError(ErrorCode.policy_violation, message)
         transaction = transaction or self._open.begin(held)
-        transaction.partitions |= partitions
+        transaction.add_partitions(partitions)
         transaction.groups |= groups
         transaction.name_bytes = size_bytes
         return transaction

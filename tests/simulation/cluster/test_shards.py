@@ -16,8 +16,10 @@ from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, led
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, recovery_of
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge, read_committed
 from tests.support.sim.node import SimNode, batch
-from tests.support.sim.producer import produce_fields
+from tests.support.sim.producer import Producer, create_topic, produce_fields
 from tests.support.sim.routing import key_in_shard
+from txn import keys
+from txn.coordinator.open_transactions import SPARE_SEQS
 from wire.apis import APIS, ApiKey
 from wire.errors import ErrorCode
 
@@ -310,3 +312,29 @@ def test_unsafe_recovery_can_replace_a_lost_shard_range():
     place = cluster.members[0].topics.get("t").partitions[partition]
     cluster.run_until(lambda: place.last_stable_offset == place.high_watermark)
     assert read_committed(cluster, 0, "t", partition)[0] == again.committed[0][partition]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_shard_starts_a_new_term_before_its_transaction_numbers_run_out(nodes):
+    cluster = started(nodes)
+    producer = Transactor(cluster, "x", "t", PARTITIONS, 2)
+    producer.run(True)
+    shard = cluster.shard_of("x")
+    shard.coordinator.open._next_seq = keys.seqs_of_term(shard.number, shard.term).stop - SPARE_SEQS - 2
+    for _ in range(3):
+        producer.run(True)
+    assert cluster.shard_of("x").term > shard.term
+    assert len(producer.committed) == 4
+    judge(cluster, [producer])
+
+
+def test_a_term_that_would_name_another_shard_begins_no_transaction():
+    last = keys.seqs_of_term(5, (1 << 21) - 1)
+    assert keys.shard_of_seq(last[0]) == keys.shard_of_seq(last[-1]) == 5
+    seqs_of_term = keys.seqs_of_term
+    with patch.object(keys, "seqs_of_term", lambda shard, term: seqs_of_term(shard, 1 << 21)):
+        client = SimNode().client()
+        create_topic(client, "t")
+        producer = Producer(client, "x", v2=False)
+        assert producer.init() is OK
+        assert producer.add("t", [0]) is ErrorCode.policy_violation

@@ -54,3 +54,15 @@ def test_epoch_exhaustion_assigns_a_new_producer_id() -> None:
     assert held.next_epoch(1) == (7 + PRODUCER_ID_STEP, 0)
     held.epoch = MAX_EPOCH - 2
     assert held.next_epoch(2) == (7 + PRODUCER_ID_STEP, 0), "a double bump must not step over the end"
+
+
+def test_the_record_lists_the_partitions_in_order_and_earlier_records_do_not_change():
+    transaction = Transaction("x", 1, 0, 1, 0, 0, partitions={("b", 1)})
+    first = transaction.header()
+    transaction.add_partitions({("b", 0), ("a", 7), ("c", 2)})
+    assert transaction.header()["partitions"] == [["a", 7], ["b", 0], ["b", 1], ["c", 2]]
+    assert transaction.header()["partitions"] is transaction.header()["partitions"], "built for each Join"
+    transaction.forget_topic("b")
+    assert transaction.header()["partitions"] == [["a", 7], ["c", 2]]
+    assert transaction.partitions == {("a", 7), ("c", 2)}
+    assert first["partitions"] == [["b", 1]]
