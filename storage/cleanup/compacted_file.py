@@ -6,7 +6,7 @@ changes, the state of transactions and the final roll entry. Its other entries c
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
@@ -187,8 +187,15 @@ class CompactedFile:
 
     # fault point: compaction.keep-transactions
     def _keep_transactions(self) -> None:
-        """Copy the unresolved transactions, and the aborted ranges that may still cover a batch."""
+        """Copy the unresolved transactions, and the aborted ranges that may still cover a batch.
+
+        That includes the batches in the producer state: a new batch must not pass for a retry of an aborted one.
+        """
         self.segment.unresolved = self._olds[-1].load_unresolved()
+        for partition, states in self._olds[-1].load_producers() if self._aborting else ():
+            for producer_id, _, _, batches in states:
+                for _, _, base_offset, _ in batches:
+                    insort(self._aborting.get((partition, producer_id), []), base_offset)
         for old in self._olds:
             for partition, producer_id, first, last in old.aborted_ranges():
                 offsets = self._aborting[partition, producer_id]

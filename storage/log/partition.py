@@ -84,7 +84,12 @@ class PartitionLog:
         self.indexes.pop()
 
     def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
-        """Read from `new` what was in the consecutive segments `olds`. It may lack what is below the log start."""
+        """Read from `new` what was in the consecutive segments `olds`. It may lack what is below the log start.
+
+        The aborted ranges that `new` has not kept are dropped, as a restart would drop them.
+        """
+        if aborted := {one for old in olds for one in old.aborted_of(self.partition)}:
+            self.transactions.drop_aborted(aborted.difference(new.aborted_of(self.partition)))
         gone = [number for number, index in enumerate(self.indexes) if index.segment in olds]
         if gone:
             replacement = new.indexes[self.partition]

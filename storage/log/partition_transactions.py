@@ -6,7 +6,8 @@ They determine the last stable offset (D4) and whether a batch was aborted (T8).
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterable
 
 from storage.segment.payloads import TxnKey
 
@@ -67,6 +68,21 @@ class PartitionTransactions:
                 self.aborted_count -= keep
                 if not firsts:
                     del self._aborted[producer_id]
+
+    def drop_aborted(self, ranges: Iterable[tuple[int, int, int]]) -> None:
+        """Drop these (producer id, first offset, last offset) ranges. One that was merged into a larger one stays."""
+        gone: defaultdict[int, set[tuple[int, int]]] = defaultdict(set)
+        for producer_id, first, last in ranges:
+            gone[producer_id].add((first, last))
+        for producer_id in gone.keys() & self._aborted.keys():
+            firsts, lasts = self._aborted[producer_id]
+            begin = bisect_left(firsts, min(gone[producer_id])[0])
+            end = bisect_right(firsts, max(gone[producer_id])[0])
+            kept = [at for at in range(begin, end) if (firsts[at], lasts[at]) not in gone[producer_id]]
+            firsts[begin:end], lasts[begin:end] = [firsts[at] for at in kept], [lasts[at] for at in kept]
+            self.aborted_count -= end - begin - len(kept)
+            if not firsts:
+                del self._aborted[producer_id]
 
     def __contains__(self, key: TxnKey) -> bool:
         """Return whether the transaction is open in this partition."""

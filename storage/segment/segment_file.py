@@ -305,9 +305,14 @@ class Segment:
 
     def aborted_ranges(self) -> Iterator[tuple[int, int, int, int]]:
         """Yield the items of `aborted`, as `add_aborted` takes them."""
-        for partition, flat in self.aborted.items():
-            for at in range(0, len(flat), 3):
-                yield partition, flat[at], flat[at + 1], flat[at + 2]
+        for partition in self.aborted:
+            for producer_id, first, last in self.aborted_of(partition):
+                yield partition, producer_id, first, last
+
+    def aborted_of(self, partition: int) -> Iterator[tuple[int, int, int]]:
+        """Return (producer id, first offset, last offset) for each of a partition's items in `aborted`."""
+        flat = self.aborted.get(partition, ())
+        return zip(flat[::3], flat[1::3], flat[2::3], strict=True)
 
     def growth(self, needed: int, config: LogConfig) -> int:
         """Return how many bytes `reserve` adds to the file. The steps double, up to a limit."""

@@ -9,9 +9,11 @@ import pytest
 
 from broker.peers.transfer import ListSegmentsRequest
 from broker.replicas.retention.cleanup_log import needed_from
+from storage.segment.producers import REMEMBERED_BATCHES
 from tests.simulation.cluster.harness.sim_compaction import (
     SETTINGS,
     SMALL,
+    KeyedTransactor,
     KeyedWriter,
     is_mark,
     key_of,
@@ -265,3 +267,33 @@ def test_last_values_survive_random_faults():
 )
 def test_planted_fault_is_detected(planted):
     must_be_found(run, planted.mutant, planted.first_seed, WITHIN)
+
+
+def test_aborted_ranges_leave_with_their_batches_except_those_that_a_producer_may_retry():
+    cluster = SimRanges(9, nodes=1, **SMALL)
+    cluster.create_topic("t", 1, factor=1, segment_bytes=1 << 16, segment_ms=1000, **SETTINGS)
+    idle, busy = (KeyedTransactor(cluster, name, "t", [0], 1) for name in ("idle", "busy"))
+    list(idle.begin())
+    list(idle.add([0]))
+    list(idle.write(0, [b"idle-0-0"]))
+    list(idle.end(False))
+
+    def aborted_count():
+        return cluster.members[0].topics.get("t").partitions[0].transactions.aborted_count
+
+    for _ in range(8):
+        for _ in range(15):
+            busy.run(False)
+        cluster.advance(3000)
+        assert aborted_count() <= 4 * (REMEMBERED_BATCHES + 1), (
+            "for each of the files that are not joined yet"
+        )
+    assert shown(cluster.members[0].topics.get("t").partitions[0]) == []
+    before = aborted_count()
+    cluster.stop(0)
+    cluster.run_until(lambda: not cluster.members)
+    cluster.start_stopped()
+    cluster.advance(1000)
+    assert aborted_count() == before
+    list(idle.add([0]))
+    assert idle.produce(0, [b"idle-1-0"], sequence=0) is not ErrorCode.none, "taken for a retry"
