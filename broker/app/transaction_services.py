@@ -73,7 +73,7 @@ class TransactionServices:
             shard.abort_by_administrator(request, respond)
 
     def _on_dropped(self, topic: ReplicatedTopic) -> None:
-        self.exchange.topic_deleted(topic.id.bytes)
+        self.exchange.topic_deleted(topic.id.bytes, max(group for group, _ in topic.groups))
         self._shards.forget_topic(topic.name)
 
     def close(self) -> None:

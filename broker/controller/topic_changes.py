@@ -16,7 +16,7 @@ from broker.config import topic_names, topic_settings
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
-from broker.metadata.restored import REPORT_FIELD, Restored
+from broker.metadata.restored import FIRST_GROUP_FIELD, REPORT_FIELD, Restored
 from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
@@ -143,13 +143,13 @@ class ControllerTopics:
             checked = self.check_new(name, partitions, config)
             topic_id = restored.topic_id if restored else self._new_uuid()
             record = {"id": topic_id.bytes, "partitions": partitions, "config": checked}
+            ranges = list(
+                self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored)
+            )
             if restored:
                 record[REPORT_FIELD] = restored.report
-            ops: list[Op] = [
-                Put(keys.topic(name), record, ABSENT),
-                *self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored),
-                *(restored.ops if restored else ()),
-            ]
+                record[FIRST_GROUP_FIELD] = keys.parse_range(ranges[0].key)
+            ops = [Put(keys.topic(name), record, ABSENT), *ranges, *(restored.ops if restored else ())]
             lsn = self._store.apply(ops).lsn
         except KafkaError as refused:
             done(refused)
@@ -186,7 +186,7 @@ class ControllerTopics:
         factor: int,
         assignment: Assignment,
         restored: Restored | None = None,
-    ) -> Iterator[Op]:
+    ) -> Iterator[Put]:
         """Yield the records of the ranges that hold `count` new partitions. Raises KafkaError, StoreFailed."""
         placed = assigned_ranges(first, assignment) if assignment else self._place(first, count, factor)
         now_ms = self._scheduler.now_ms()

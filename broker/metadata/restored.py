@@ -11,6 +11,9 @@ from txn.store import Op
 
 REPORT_FIELD: Final = "restored"
 """The field of a `/topic/` record that holds `Restored.report`."""
+FIRST_GROUP_FIELD: Final = "first_group"
+"""The field of a restored topic's record that holds its lowest Raft group id. Group ids only grow, so a range with this
+topic id and a lower group id was deleted before the restore."""
 
 
 @dataclass(frozen=True, slots=True)

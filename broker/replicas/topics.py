@@ -16,6 +16,7 @@ from uuid import UUID
 from broker.config.broker_config import BrokerConfig
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.records import RangeRecord
+from broker.metadata.restored import FIRST_GROUP_FIELD
 from broker.metadata.topic import Rules
 from broker.replicas.deleted_sequences import DeletedSequences
 from storage.log.partition import PartitionLog
@@ -62,6 +63,8 @@ class ReplicatedTopic:
     groups: list[tuple[int, int]]
     """(Raft group id, last partition) of each range, in partition order."""
     partitions: list[Partition]
+    first_group: int = 0
+    """See `FIRST_GROUP_FIELD`."""
 
     @property
     def range_count(self) -> int:
@@ -240,6 +243,7 @@ class RangeTopics:
         elif config != topic.config:
             topic.config, topic.rules = config, self._rules(config)
             self._put_in_force(topic)
+        topic.first_group = record.get(FIRST_GROUP_FIELD, 0)
         self._by_range_count[topic.range_count].discard(name)
         topic.groups = [(group, last) for _, last, group in groups]
         self._by_range_count[topic.range_count].add(name)
@@ -347,7 +351,7 @@ class RangeTopics:
                     known[index].wake()
 
     def wake(self, group: int) -> None:
-        """Wake the requests that wait on the range's partitions, because its leader has changed."""
+        """Wake the requests that wait on the range's partitions, because it has a new leader or has retired."""
         for partition in self.served_by(group):
             partition.wake()
 

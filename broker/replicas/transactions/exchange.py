@@ -63,7 +63,8 @@ class Exchange:
         self._shard_leader = shard_leader
         self._coordinator = coordinator
         self._outgoing: dict[int, list[ToCoordinator | ToParticipant]] = {}
-        self._deleted: dict[bytes, None] = {}
+        self._deleted: dict[bytes, int] = {}
+        """By topic id: its ranges up to this Raft group are deleted. A restore gives the id new, higher ones."""
         self._confirming: set[bytes] = set()
         rpc.on(TransactionMessages, self._on_messages)
 
@@ -136,7 +137,9 @@ class Exchange:
             return (joined.id,)
         topic = self._topics.get_by_id(UUID(bytes=joined.topic_id))
         if topic is None:
-            return () if self._is_deleted(joined.topic_id) else None
+            return () if self._is_deleted(joined) else None
+        if joined.id < topic.first_group:
+            return ()
         # A deleted topic's ranges may be gone before the topic is, because two watches deliver them.
         if len(topic.partitions) <= joined.last or any(group not in ranges for group, _ in topic.groups):
             return None
@@ -147,20 +150,20 @@ class Exchange:
             if last >= joined.first and ranges[group].first <= joined.last
         ]
 
-    def _is_deleted(self, topic_id: bytes) -> bool:
-        """An unknown topic may also be new to this node. That is ruled out in the background."""
-        if topic_id not in self._deleted and topic_id not in self._confirming:
-            self._confirming.add(topic_id)
-            self._metadata_barrier.wait(partial(self._on_caught_up, topic_id))
-        return topic_id in self._deleted
+    def _is_deleted(self, joined: Scope) -> bool:
+        """An unknown topic may also be new to this node, or newly restored. That is ruled out in the background."""
+        if joined.id > self._deleted.get(joined.topic_id, 0) and joined.topic_id not in self._confirming:
+            self._confirming.add(joined.topic_id)
+            self._metadata_barrier.wait(partial(self._on_caught_up, joined))
+        return joined.id <= self._deleted.get(joined.topic_id, 0)
 
-    def _on_caught_up(self, topic_id: bytes, has_caught_up: bool) -> None:
-        self._confirming.discard(topic_id)
-        if has_caught_up and self._topics.get_by_id(UUID(bytes=topic_id)) is None:
-            self.topic_deleted(topic_id)
+    def _on_caught_up(self, joined: Scope, has_caught_up: bool) -> None:
+        self._confirming.discard(joined.topic_id)
+        if has_caught_up and self._topics.get_by_id(UUID(bytes=joined.topic_id)) is None:
+            self.topic_deleted(joined.topic_id, joined.id)
 
-    def topic_deleted(self, topic_id: bytes) -> None:
-        """Note a topic whose deletion is committed."""
-        self._deleted[topic_id] = None
+    def topic_deleted(self, topic_id: bytes, last_group: int) -> None:
+        """Note that the deletion of a topic's ranges up to the Raft group `last_group` is committed."""
+        self._deleted[topic_id] = max(last_group, self._deleted.get(topic_id, 0))
         if len(self._deleted) > MAX_DELETED_TOPICS:
             del self._deleted[next(iter(self._deleted))]

@@ -113,8 +113,8 @@ class Routes(Exchange):
     def _topics(self) -> Layout:
         return self.layout
 
-    def _is_deleted(self, wanted: bytes) -> bool:
-        return wanted in map(topic_id, self.layout.deleted)
+    def _is_deleted(self, joined: Scope) -> bool:
+        return joined.topic_id in map(topic_id, self.layout.deleted)
 
     def send(self, message: ToParticipant) -> None:
         self._leader.send(Address(message.to), message)
