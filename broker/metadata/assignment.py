@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import groupby, pairwise
 
@@ -114,4 +115,27 @@ def assign(nodes: Sequence[NodeView], usage: Usage, count: int, factor: int) -> 
             raise KafkaError(ErrorCode.invalid_replication_factor, str(error)) from error
         added.add(replicas, replicas[0])
         found.append(replicas)
+    up = {node.id for node in nodes if node.state == "up"}
+    _even_out_leaders(found, usage.led + added.led, up)
     return found
+
+
+def _even_out_leaders(placed: list[tuple[int, ...]], led: Counter[int], up: set[int]) -> None:
+    """Reorder the replicas. `place` sees one range at a time, so a late range may find only nodes that lead already."""
+    for at in range(len(placed)):
+        # Breadth first through the nodes that could each take over a range from the one before.
+        source = placed[at][0]
+        paths: dict[int, tuple[tuple[int, int], ...]] = {source: ()}
+        queue = [source] if led[source] - min(led[node] for node in up) > 1 else []
+        for node in queue:
+            for number, replicas in enumerate(placed):
+                for target in replicas if replicas[0] == node else ():
+                    if target in up and target not in paths:
+                        paths[target] = (*paths[node], (number, target))
+                        queue.append(target)
+        idlest = min(paths, key=led.__getitem__)
+        if led[source] - led[idlest] > 1:
+            for number, target in paths[idlest]:
+                placed[number] = (target, *(node for node in placed[number] if node != target))
+            led[source] -= 1
+            led[idlest] += 1

@@ -111,6 +111,17 @@ def test_partitions_are_split_into_even_contiguous_ranges():
                 assert max(sizes) - min(sizes) <= 1
 
 
+@pytest.mark.parametrize("count", range(3, 13))
+def test_every_node_leads_one_range_of_each_new_topic(count):
+    nodes, usage = [NodeView(node) for node in range(count)], Usage()
+    for _ in range(3):
+        placed = assign(nodes, usage, count, 3)
+        assert sorted(one[0] for one in placed) == list(range(count))
+        for replicas in placed:
+            usage.add(replicas, replicas[0])
+        assert len(set(usage.held.values())) == 1
+
+
 def test_leaders_of_new_ranges_are_spread_over_the_nodes():
     nodes = [NodeView(1), NodeView(2), NodeView(3)]
     placed = assign(nodes, Usage(), 3, 3)
