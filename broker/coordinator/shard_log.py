@@ -107,9 +107,12 @@ def store_batches(encoded: Buffer) -> Iterator[Any]:
 def last_marks(log: RangeReader, shard: int, *, cached_only: bool = False) -> ShardMarks:
     """Return the marks of the shard's last committed record. Raises like `RangeReader.read`."""
     end = log.partition(shard).high_watermark
-    if not end:
-        return ShardMarks(0, 0)
-    (batch,) = log.read(shard, end - 1, limit_offset=end, max_bytes=1, cached_only=cached_only).batches
+    return marks_at(log, shard, end - 1, cached_only=cached_only) if end else ShardMarks(0, 0)
+
+
+def marks_at(log: RangeReader, shard: int, offset: int, *, cached_only: bool = False) -> ShardMarks:
+    """Return the marks of a committed record. Raises like `RangeReader.read`."""
+    (batch,) = log.read(shard, offset, limit_offset=offset + 1, max_bytes=1, cached_only=cached_only).batches
     return decode(batch.data)[0]
 
 

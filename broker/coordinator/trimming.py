@@ -2,7 +2,7 @@
 
 The leader copies each shard's live records to the end of its log, in paced steps between the shard's other writes. The
 last step moves the shard's log start, which every later record repeats. Each replica reads the log starts from its own
-committed log and drops the segments below them. No step needs the controller, and a crash at any step loses nothing.
+sealed segments and drops the segments below them. No step needs the controller, and a crash at any step loses nothing.
 """
 
 from __future__ import annotations
@@ -97,7 +97,10 @@ def next_step(state: State, after: str | None) -> tuple[bytes, str | None]:
 
 
 def drop_old_segments(find: Callable[[], HostedReplica | None], first: int = 0, loads: int = 0) -> None:
-    """Apply the committed log starts to a replica of a shard range. Reads one record of each shard.
+    """Apply the log starts in its sealed segments to a replica of a shard range. Reads one record of each shard.
+
+    A later record may be committed, but a power cut can still take it from this replica, and a snapshot lacks it. An
+    unsafe recovery would then find a log that begins after its log start.
 
     The last record of an idle shard may have left the page cache. The work then continues after a thread has loaded it.
 
@@ -113,9 +116,12 @@ def drop_old_segments(find: Callable[[], HostedReplica | None], first: int = 0, 
     if replica is None or hosted.deleter is None or replica.is_retiring:
         return
     for shard in range(max(first, replica.first), replica.last + 1):
+        partition = replica.partition(shard)
+        end = max((one.end_offset for one in partition.indexes if one.segment.state == "SEALED"), default=0)
         try:
-            marks = shard_log.last_marks(replica, shard, cached_only=loads < MAX_LOADS)
-            replica.partition(shard).advance_log_start(marks.log_start)
+            if end > partition.log_start_offset:
+                marks = shard_log.marks_at(replica, shard, end - 1, cached_only=loads < MAX_LOADS)
+                partition.advance_log_start(marks.log_start)
         except ColdRead as cold:
             cold.load(partial(drop_old_segments, find, shard, loads + 1))
             return

@@ -16,6 +16,7 @@ from broker.coordinator import shard_log, trimming
 from broker.metadata.records import directory
 from raftish.core.raft import NotNow
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.simulation.cluster.mutants import shard_mutants
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut
@@ -283,6 +284,31 @@ def test_a_node_that_has_missed_trimmed_segments_can_coordinate_again():
     cluster.disks[away].evict(directory(cluster.shard_group(KEY)))
     cluster.move_coordinator(KEY, away)
     assert content(cluster.shard_of(KEY).store) == history.states[-1]
+
+
+def test_a_follower_keeps_its_segments_until_it_has_flushed_their_copy():
+    """Otherwise an unsafe recovery from that follower would find neither."""
+    cluster = cluster_of_three()
+    store = cluster.shard_of(KEY).store
+    slow = next(node for node in cluster.names if node != cluster.coordinator_of(KEY).node_id)
+    replica = shard_replica(cluster.members[slow])
+    state = {f"{PREFIX}{number}": bytes(100) for number in range(100)}
+    disk, journal = cluster.disks[slow], store._journal
+    disk.flush_delay_ms = lambda path: 15 if path.endswith(".seg") else 0.1
+    with patch.object(trimming, "STEP_RECORDS", 2):
+        commit(cluster.scheduler, store, *(Put(key, value) for key, value in state.items()))
+        cluster.run_until(lambda: journal.log_start)
+    # From the end of the copy on, the follower can only finish the sealing of earlier segments.
+    flushed = {one.path for one in replica.segments[:-1] if one.durable_end == one.end}
+    disk.flush_delay_ms = lambda path: 1e9 if path.endswith(".seg") and path not in flushed else 15
+    for number in range(20):
+        commit(cluster.scheduler, store, Put("/later", number))
+    cluster.advance(200)
+    cluster.cut_power(slow)
+    cluster.disks[slow] = cluster.disks[slow].crash(0, keep="none")
+    cluster.disks[slow].flush_delay_ms = 1
+    go_on_alone(cluster, slow)
+    assert content(cluster.shard_of(KEY).store) == state
 
 
 def replicated_batch_after_a_failover():
