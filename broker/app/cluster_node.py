@@ -570,6 +570,7 @@ class ClusterNode:
 
     def _on_range_retired(self, group: int) -> None:
         self.shards.leader_changed(group)
+        self.topics.wake(group)
         self.leaderships.changed([group])
         self._reconciles.wake()
 

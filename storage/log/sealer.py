@@ -128,7 +128,20 @@ class Sealer:
         except OSError:
             self._end()
             return
-        self._disk.start_flush(self._parent.file(), self._sealed)
+        if self._parent.file().is_behind:
+            # Otherwise the flush would report a lack of space, and a failed flush fails the log.
+            self._parent.file().when_written(self._trailer_written)
+        else:
+            self._trailer_written(None)
+
+    def _trailer_written(self, error: OSError | None) -> None:
+        if self._state != "SEALING":
+            return
+        assert self._parent is not None
+        if error is not None:
+            self._end()
+        else:
+            self._disk.start_flush(self._parent.file(), self._sealed)
 
     def _sealed(self, error: OSError | None) -> None:
         if self._state != "SEALING":

@@ -189,6 +189,25 @@ def test_no_space_for_a_footer_leaves_a_readable_segment(writes: int) -> None:
     assert set(owner.sealed) == {1, 2}
 
 
+def test_no_space_for_a_queued_trailer_leaves_a_readable_segment() -> None:
+    owner = quick_owner()
+    fill(owner)
+    parent = owner.log.segments[0]
+    owner.scheduler.run_until(lambda: owner.log._sealer.state == "SEALING")
+    owner.disk.write_delay_ms = lambda path: 10 * (path == PARENT)
+    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)
+    owner.scheduler.run_until_idle()
+    assert (owner.log.state, parent.state) == ("OPEN", "FULL")
+    fill(owner)
+    idle(owner)
+    assert [segment.state for segment in owner.log.segments] == ["FULL", "SEALED", "WRITABLE"]
+    owner.check_read(0, 0, owner.log.partition(0).high_watermark, 1 << 30)
+    owner.power_cut(1)
+    owner.recover()
+    owner.scheduler.run_until_idle()
+    assert set(owner.sealed) == {1, 2}
+
+
 @pytest.mark.parametrize("flushes", [0, 1, 2])
 def test_failed_footer_flush_fails_the_range(flushes: int) -> None:
     owner = quick_owner()

@@ -239,6 +239,16 @@ def test_records_arrive_after_a_split(scene):
     assert len(batches(scene.consumer.fetch()[0].records)) == 1
 
 
+def test_partitions_of_a_retired_range_do_not_stay_idle(scene):
+    """Its successors may take writes before this node has heard of them."""
+    partition = scene.node.topics.get("t").partitions[0]
+    assert partition.waiters
+    assert partition.log.retire()
+    scene.world.scheduler.run_until(lambda: partition.log.is_retired)
+    scene.world.scheduler.advance(1)
+    assert not partition.waiters
+
+
 def test_a_leader_change_reaches_idle_partitions(monkeypatch):
     monkeypatch.setattr(fetch_session, "RECHECK_MS", 1 << 60)
     scene = Scene(3)
