@@ -115,7 +115,7 @@ class Transaction:
     key: TxnKey = field(init=False)
     name_bytes: int = field(init=False)
     """An upper bound of what `partitions` and `groups` add to the record."""
-    _listed: list[list[str | int]] = field(init=False)
+    _listed: list[list[Any]] = field(init=False)
     """`partitions` as the record has them. Every Join writes the record, and sorting 20,000 anew takes 30 ms."""
 
     def __post_init__(self) -> None:
