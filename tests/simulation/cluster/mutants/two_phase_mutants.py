@@ -17,7 +17,7 @@ from txn.store import MetaStore
 
 def acknowledges_writes_before_their_flush():
     """Writes of a durable transaction are acknowledged before their flush, like ordinary ones."""
-    return patch.object(participant, "Writer", lambda key, durable, joined: Writer(key, False, joined))
+    return patch.object(participant, "Writer", lambda key, durable, *rest: Writer(key, False, *rest))
 
 
 def verifies_writes_before_the_record_is_flushed():

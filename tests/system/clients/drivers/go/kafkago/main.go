@@ -25,7 +25,8 @@ func limited() (context.Context, context.CancelFunc) {
 }
 
 // transport creates one transport per handle, because the shared one takes seconds to notice a new topic.
-func transport() *kafka.Transport { return &kafka.Transport{MetadataTTL: 200 * time.Millisecond} }
+// kafka-go also uses MetadataTTL as the timeout of its Metadata requests, so it has to allow for a busy machine.
+func transport() *kafka.Transport { return &kafka.Transport{MetadataTTL: 2 * time.Second} }
 
 var compressions = map[string]kafka.Compression{
 	"none":   0,
