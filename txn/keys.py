@@ -93,7 +93,7 @@ def group_config(group_id: str) -> str:
 
 
 def cluster_node(node_id: int) -> str:
-    """Return the key of a node's membership record. `NODE`, in contrast, holds the store's own startup record."""
+    """Return the key of a node's membership record. `NODE`, in contrast, holds the cluster id."""
     return f"{NODES}{node_id:010d}"
 
 

@@ -1,4 +1,4 @@
-"""The API table: each API's handler, the permissions that it requires, and where it runs in a cluster.
+"""The API table: each API's handler, the permissions that it requires, and on which node it runs.
 
 The permissions follow Apache Kafka 4.3, error code by error code. `wire.apis` has the versions, which clients share.
 """

@@ -1,4 +1,4 @@
-"""Decides where each Kafka request is handled on a cluster node.
+"""Decides where each Kafka request is handled.
 
 The API table says whether a request is answered from the local replicas and view of the cluster, by a coordinator shard
 (`broker.api.shard_calls`), or by the controller. Other nodes forward the controller's requests to it.
@@ -64,7 +64,7 @@ MAX_HELD_MS: Final = 10_000
 
 
 class RequestRouter:
-    """The handler table and handler context that the sessions of a cluster node use."""
+    """The handler table and handler context that the sessions of a node use."""
 
     def __init__(
         self,
@@ -240,7 +240,7 @@ class RequestRouter:
 
         return handle
 
-    # Handlers that differ in a cluster.
+    # Requests whose route depends on their content or on this node's state.
 
     def _is_cut_off(self, call: Call) -> bool:
         """Disconnect the client and return True if no controller is known.

@@ -1,4 +1,4 @@
-"""Automatic splits and merges in a cluster: applies `layout_policy` to the reported loads, or only logs its advice.
+"""Automatic splits and merges: applies `layout_policy` to the reported loads, or only logs its advice.
 
 A change creates Raft groups and needs elections, so the balancer runs one at a time in the whole cluster. It starts
 none while another change runs, a node is down, or replicas are moving. It makes no decision for a topic with an unknown

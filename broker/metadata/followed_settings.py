@@ -1,4 +1,4 @@
-"""Applies the dynamic broker settings in the metadata to one node of a cluster.
+"""Applies the dynamic broker settings in the metadata to this node.
 
     /broker-config/all-brokers        the cluster-wide defaults
     /broker-config/node-<id>          the settings of one node

@@ -70,7 +70,7 @@ class Probe(Protocol):
         """The undecided transactions that this node coordinates."""
 
     def uncollected_records(self) -> tuple[int, int]:
-        """How many transaction headers and operation records this node's coordinator still stores."""
+        """How many transaction records and pending offsets this node's coordinator shards still store."""
 
     def committed_offsets(self) -> Iterable[tuple[str, str, int, int]]:
         """(group, topic, partition, offset) for the consumer groups that this node coordinates."""

@@ -1,4 +1,4 @@
-"""`sealog seal` in a cluster: the leader of a range rolls its active segment on all replicas.
+"""`sealog seal`: the leader of a range rolls its active segment on all replicas.
 
 The controller first asks the leader which segment is active, then asks it to seal that segment. Because the second
 request names the segment, a retry seals nothing more, even at a new leader. A roll is a Raft entry, so every

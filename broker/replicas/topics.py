@@ -54,7 +54,7 @@ class AbsentRange(RangeReader):
 
 @dataclass(slots=True, eq=False)
 class ReplicatedTopic:
-    """A topic in a cluster."""
+    """A topic, with its ranges and partitions as this node knows them."""
 
     name: str
     id: UUID

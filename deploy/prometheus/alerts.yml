@@ -24,7 +24,7 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: "The cluster has no controller, so transactions, consumer groups and topic changes have stopped."
+          summary: "The cluster has no controller, so clients cannot connect or refresh their metadata, and topics cannot be changed."
           runbook: no_controller
 
       - alert: SealogRangeLeaderless

@@ -1,6 +1,6 @@
 """Reads the segments that a cleanup job replaces, and writes the sealed file that replaces them.
 
-In a replicated range the new file keeps the old ones' place in the Raft log: the index range, the terms, the membership
+The new file keeps the old ones' place in the Raft log: the index range, the terms, the membership
 changes, the state of transactions and the final roll entry. Its other entries can no longer be read by Raft index.
 """
 

@@ -15,8 +15,7 @@ Invariants:
 - `SegmentDeleter` is held throughout, so nothing else changes the replica's files.
 
 Each replica compacts independently. A rewritten segment is no longer part of the Raft log, so a follower that needs
-it
-fetches a snapshot. See docs/raft.md, "Compaction of replicas".
+it fetches a snapshot. See docs/raft.md, "Compaction of replicas".
 """
 
 from __future__ import annotations

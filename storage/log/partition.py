@@ -1,6 +1,6 @@
 """One partition's offsets and the chain of segments that hold its data.
 
-Invariant: log start <= high watermark <= end offset. None of them decreases, except that a replicated range lowers
+Invariant: log start <= high watermark <= end offset. None of them decreases, except that a replica lowers
 the end offset when it truncates uncommitted entries.
 """
 

@@ -75,7 +75,7 @@ def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
 
 
 def _judged(found: list[Finding], judged: Judged) -> list[Finding]:
-    """Merge the chain verdict for a replicated range into the per-file findings."""
+    """Merge the chain verdict for a range into the per-file findings."""
     found = [
         dataclasses.replace(one, status="left over", detail=judged.left_over[one.path])
         if one.path in judged.left_over

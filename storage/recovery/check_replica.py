@@ -1,4 +1,4 @@
-"""Validates the directory of a replicated range as startup would, without modifying it."""
+"""Validates the directory of a replica as startup would, without modifying it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Opens a replicated range from its directory, determining its Raft log and how much is known to be committed.
+"""Opens a replica from its directory, determining its Raft log and how much is known to be committed.
 
 Recovery starts at the oldest segment and follows the roll entries.
 

@@ -1,4 +1,4 @@
-"""Maps Raft indexes to file positions and terms within one segment of a replicated range.
+"""Maps Raft indexes to file positions and terms within one segment.
 
 Entries are numbered consecutively from the first index in the header block. A position is recorded about every
 `POSITION_EVERY_BYTES`, which bounds the scan needed to find an entry. See docs/raft.md, "The range log as a Raft log".

@@ -43,8 +43,7 @@ TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
 }
 """WRITABLE accepts entries. SEALED has a durable footer.
 
-FULL accepts none and waits for its footer or, in a replicated range, for its roll entry to be committed or
-truncated.
+FULL accepts none and waits for its footer or for its roll entry to be committed or truncated.
 """
 
 
@@ -117,7 +116,7 @@ class Segment:
         complete.
         """
         self.committed_end = 0
-        """In a replicated range, everything before this position is committed.
+        """Everything before this position is committed.
 
         Later entries may still be truncated, so the watermark in entry headers is capped at this position.
         """
@@ -209,7 +208,7 @@ class Segment:
         try:
             segment = cls.open_path(disk, path, cache, readonly=readonly)
         except FileNotFoundError:
-            raise CorruptLog(path, 0, "the layout names this segment, but its file is absent") from None
+            raise CorruptLog(path, 0, "the log names this segment, but its file is absent") from None
         header = segment.header
         is_it = header.generation == generation or (is_ancestor and min(header.generation, generation) > 0)
         if header.segment_id != segment_id or not is_it:

@@ -1,4 +1,4 @@
-"""Allocates producer ids and segment ids that are never reused, even after a crash.
+"""Allocates producer ids and Raft group ids that are never reused, even after a crash.
 
 The metadata store records the end of the current block, and a restart begins a new block. Any record that uses an
 id follows the block's record in the store's log, so it cannot be durable unless the block's record is.

@@ -1,7 +1,7 @@
-"""Counters and recent outcomes of a node's transaction coordinator, for metrics and the console.
+"""Counters and recent outcomes of a node's transaction coordinators, for metrics and the console.
 
 Nothing here influences a decision. One instance lives as long as the process, so the counters keep growing when the
-node loses and regains the coordinator's role.
+node loses and regains shards.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ Outcome = tuple[str, int, int, int, int, AbortCause | None]
 
 
 class TransactionStats:
-    """What the coordinator has done since the process started."""
+    """What the node's coordinators have done since the process started."""
 
     def __init__(self) -> None:
         self.commits = 0

@@ -27,7 +27,7 @@ def catch_up(partition: Partition) -> Steps[None]:
 def catch_up_on_transactions(topic: ReplicatedTopic | None, indexes: Iterable[int]) -> Steps[None]:
     """Wait until these partitions know every transaction with an acknowledged write. Unknown ones are skipped.
 
-    A single broker registers a transaction when it appends the batch, but a replica only when Raft commits it.
+    A partition registers a transaction only when Raft commits its batch.
     """
     for index in indexes:
         if topic is not None and 0 <= index < len(topic.partitions):

@@ -49,7 +49,7 @@ class PartitionReader:
     """Reads the partitions of one Fetch request, and collects what the request must act on.
 
     Attributes:
-        current: On a cluster, the partitions that the read barrier has covered.
+        current: The partitions that the read barrier has covered.
         beyond_end: The partitions whose fetch offset was above their end.
         is_unsure: A read met a leader that has not committed in its term. That is temporary, so the fetch waits.
         awaits_remote: A read has asked tiered storage for records that have yet to arrive.

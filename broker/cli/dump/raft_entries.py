@@ -1,4 +1,4 @@
-"""Dumps the Raft parts of a replicated range's log: entry indexes and control entries."""
+"""Dumps the Raft parts of a range's log: entry indexes and control entries."""
 
 from __future__ import annotations
 

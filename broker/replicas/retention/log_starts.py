@@ -1,4 +1,4 @@
-"""Log start offsets in a cluster. They are stored in the metadata under `/log-start/<topic>`.
+"""Log start offsets. They are stored in the metadata under `/log-start/<topic>`.
 
 1. A partition's leader sends `AdvanceLogStarts` to the controller, for DeleteRecords or retention. It repeats the
 message until it sees the change in the committed metadata.

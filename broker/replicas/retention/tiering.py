@@ -1,4 +1,4 @@
-"""Connects tiered storage to the replicas and the controller of a cluster."""
+"""Connects tiered storage to the replicas and the controller."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from txn.store import MetaStore
 
 
 class ClusterEngine:
-    """The `broker.tiering.interfaces.Engine` of a cluster node.
+    """The `broker.tiering.interfaces.Engine` of a node.
 
     Args:
         send: Sends a message to the controller. It may be lost.
