@@ -20,21 +20,18 @@ NODES = "/nodes/"
 RECOVERIES = "/recoveries"
 """The random ids of the unsafe recoveries that the cluster has gone through."""
 PRODUCER_IDS = "/producer-ids"
-SEGMENT_IDS = "/segment-ids"
 BROKER_CONFIGS = "/broker-config/"
 GROUP_CONFIGS = "/group-config/"
 
 TXIDS = "/txid/"
 TXNS = "/txn/"
 TOPICS = "/topic/"
-LAYOUTS = "/layout/"
 RANGES = "/range/"
 GROUP_NUMBERS = "/group-numbers"
 MERGES = "/merge/"
 REASSIGNMENTS = "/reassignment/"
 LOG_STARTS = "/log-start/"
 TIERED = "/tiered/"
-DURABLE_ENDS = "/durable-end/"
 GROUPS = "/group/"
 PENDING_OFFSETS = "/pending-offset/"
 VOTES = "/vote/"
@@ -48,7 +45,6 @@ TxnKey = tuple[int, int, int]
 """(producer id, epoch, txn_seq): identifies a transaction in the store and in every batch it wrote."""
 
 
-MAX_SHARDS = 1 << 10
 _TERM_SHIFT = 32
 _SHARD_SHIFT = 53
 
@@ -120,10 +116,6 @@ def topic(name: str) -> str:
     return TOPICS + name
 
 
-def layout(name: str) -> str:
-    return LAYOUTS + name
-
-
 def replicated_range(group: int) -> str:
     """Return the key of the range that Raft group `group` replicates."""
     return f"{RANGES}{group:020d}"
@@ -131,11 +123,6 @@ def replicated_range(group: int) -> str:
 
 SEGMENTS_PER_RANGE = 1 << 32
 """Segment ids are unique in a cluster. A range's ids start at its Raft group id times this constant."""
-
-
-def range_of(segment_id: int) -> int:
-    """Return the Raft group that created a segment. Its successors after a split or merge may also hold it."""
-    return segment_id // SEGMENTS_PER_RANGE
 
 
 def parse_range(path: str) -> int:
@@ -158,10 +145,6 @@ def tiered(topic_id: bytes) -> str:
 
 def log_starts(name: str) -> str:
     return LOG_STARTS + name
-
-
-def durable_ends(topic: str) -> str:
-    return DURABLE_ENDS + topic
 
 
 def txn_group(sink: str, batch: int) -> str:

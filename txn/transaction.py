@@ -246,9 +246,9 @@ class TransactionalId:
             (previous[0], previous[1]) if previous else None,
             record["two_phase"],
             record["lost"],
-            record.get("used_ms", 0),
-            record.get("durable", record["two_phase"]),
-            record.get("owner", ""),
+            record["used_ms"],
+            record["durable"],
+            record["owner"],
         )
 
     def note_lost(self) -> None:

@@ -81,7 +81,7 @@ class RangeBalancer:
         """For each topic whose last change failed, the monotonic time before which it is left alone."""
         self._advised: dict[str, set[Advised]] = {}
         """The advice that has been logged already, by topic."""
-        self._periodic = Periodic(scheduler, interval_ms, self.reconcile)
+        Periodic(scheduler, interval_ms, self.reconcile)
 
     def advice(self, topic: ReplicatedTopic) -> list[Decision]:
         """Return the policy's current decisions for `topic`, each with its reason and what delays it."""
@@ -191,6 +191,3 @@ class RangeBalancer:
                 "the automatic split or merge of %s failed and is postponed: %s", name, result.message
             )
             self._not_before_ms[name] = self._scheduler.monotonic_ms() + loads.POLICY.merge_cooldown_ms
-
-    def close(self) -> None:
-        self._periodic.close()

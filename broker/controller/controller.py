@@ -77,7 +77,6 @@ class Controller:
         self.topics = self.changes = ControllerTopics(
             store, scheduler, topics, view, self.node_views, new_uuid
         )
-        self._ranges = topics
         self._members = members
         self._peer_address = peer_address
         record = store.get(keys.NODE)

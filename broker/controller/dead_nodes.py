@@ -42,7 +42,7 @@ class DeadNodeDetector:
         self._down_nodes = down_nodes
         self._timeout_ms = timeout_ms
         self._down_since_ms: dict[int, int] = {}
-        self._periodic = Periodic(scheduler, CHECK_INTERVAL_MS, self._check)
+        Periodic(scheduler, CHECK_INTERVAL_MS, self._check)
 
     def _check(self) -> None:
         now_ms, timeout_ms = self._scheduler.monotonic_ms(), self._timeout_ms()

@@ -165,7 +165,7 @@ class MemberChanges:
         self._peer_directory = peers.directory
         self._registry = registry
         self._is_changing = False
-        self._periodic = Periodic(scheduler, RECONCILE_MS, self.reconcile)
+        Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     def reconcile(self) -> None:
         try:

@@ -67,7 +67,6 @@ class PlacementDriver:
         self._context = context
         self._scheduler = scheduler
         self._policy = policy
-        self._interval_ms = interval_ms
         self._order_timeout_ms = order_timeout_ms
         self._ordered: dict[Move, int] = {}
         """The monotonic time at which each pending move was ordered."""

@@ -153,7 +153,6 @@ class RangeTerm:
             max_key_bytes=_OPTIONS.max_key_bytes,
             records={key: Record(value, LOADED_LSN) for key, value in replay.values.items()},
             lsn=LOADED_LSN,
-            next_sequence=replay.next_sequence,
         )
         journal = ShardJournal(
             self._scheduler,

@@ -125,7 +125,6 @@ class ShardReplay:
 
     def __init__(self, log: RangeReader, shard: int, log_start: int) -> None:
         self.values: dict[str, Value] = {}
-        self.next_sequence = 1
         self._log = log
         self._shard = shard
         self._offset = log_start
@@ -141,8 +140,7 @@ class ShardReplay:
             self._shard, self._offset, limit_offset=self._end, max_bytes=READ_BYTES, cached_only=cached_only
         ).batches
         values = self.values
-        for next_sequence, puts, deletes in store_batches(b"".join(decode(one.data)[1] for one in batches)):
-            self.next_sequence = next_sequence
+        for _, puts, deletes in store_batches(b"".join(decode(one.data)[1] for one in batches)):
             values.update(zip(puts[::2], puts[1::2], strict=True))
             for key in deletes:
                 values.pop(key, None)  # the key may have been written before the log start

@@ -21,6 +21,7 @@ from broker.replicas.raft.term_tasks import TermTasks
 from raftish.tasks import sleep
 from storage.io.disk import MAX_LOADS, ColdRead
 from txn.store import StoreFailed
+from txn.store.core.ops import RESERVED
 from txn.store.core.state import State
 from wire.errors import KafkaError
 
@@ -88,9 +89,9 @@ class Trimmer:
 
 def next_step(state: State, after: str | None) -> tuple[bytes, str | None]:
     """Encode the records that follow the key `after`. Returns them and their last key, or None if none are left."""
-    encoded = bytearray(msgpack.packb([state.next_sequence, [], []]))
+    encoded = bytearray(msgpack.packb([RESERVED, [], []]))
     for count, (key, record) in enumerate(state.scan("", after, None), 1):
-        encoded += msgpack.packb([state.next_sequence, [key, record.value], []])
+        encoded += msgpack.packb([RESERVED, [key, record.value], []])
         if count == STEP_RECORDS or len(encoded) >= STEP_BYTES:
             return bytes(encoded), key
     return bytes(encoded), None

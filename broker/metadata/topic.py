@@ -135,6 +135,3 @@ class TopicView(Protocol):
     """The settings that differ from the defaults."""
     rules: Rules
     partitions: list[Partition]
-
-    @property
-    def range_count(self) -> int: ...

@@ -319,10 +319,6 @@ class RangeTopics:
             return []
         return topic.partitions[record.first : record.last + 1]
 
-    def partitions_of(self, group: int) -> dict[int, Partition]:
-        """Return the partitions of a range by index."""
-        return {partition.index: partition for partition in self.served_by(group)}
-
     def opened(self, group: int) -> None:
         """Serve from the replica of `group` that was just opened or replaced."""
         for one in self._successors(group):

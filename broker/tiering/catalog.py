@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from uuid import UUID
 
 from broker.metadata.topic import TopicView
@@ -10,8 +10,6 @@ from broker.tiering.records import RemoteRecord, is_tiered
 from raftish.tasks import Signal
 from txn import keys
 from txn.store import Event, MetaStore, Record, Snapshot
-
-Defer = Callable[[Callable[[], None]], None]
 
 
 class Catalog:
@@ -28,16 +26,10 @@ class Catalog:
         self.changed = Signal()
         self._find_topic = find_topic
 
-    def watch(self, store: MetaStore, when_durable: Defer = lambda apply: apply()) -> None:
-        """Follow `store`. One that publishes changes before they are durable needs `when_durable` to delay them."""
-        store.watch(lambda events: when_durable(lambda: self._on_records(events)), prefix=keys.TIERED)
+    def watch(self, store: MetaStore) -> None:
+        """Follow the committed records of `store`."""
+        store.watch(self._on_records, prefix=keys.TIERED)
         store.watch(self._on_topics, prefix=keys.TOPICS)
-
-    def load(self, entries: Iterable[tuple[str, Record]]) -> None:
-        """Replace all records."""
-        self.records.clear()
-        for _, record in entries:
-            self._set(record)
 
     def attach(self, topic: TopicView) -> None:
         """Give a topic's partitions their log start offsets. Call this when the topic's object is created or grows."""
@@ -57,7 +49,9 @@ class Catalog:
     def _on_records(self, events: list[Event]) -> None:
         for event in events:
             if isinstance(event, Snapshot):
-                self.load((entry.key, entry.record) for entry in event.entries)
+                self.records.clear()
+                for entry in event.entries:
+                    self._set(entry.record)
             elif event.new is not None:
                 self._set(event.new)
             else:

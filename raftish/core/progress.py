@@ -55,10 +55,6 @@ class Progress:
         )
 
     @property
-    def inflight_messages(self) -> int:
-        return len(self._inflight)
-
-    @property
     def may_send(self) -> bool:
         if self.stage is Stage.REPLICATE:
             return (

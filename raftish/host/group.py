@@ -23,9 +23,9 @@ from raftish.host.held_outputs import HeldOutputs, PendingWrite
 from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
 
 LINGER_MS = 100
-"""The longest time that a lazy proposal waits for its flush."""
+"""The longest time that the flush of a proposal is deferred."""
 MAX_LINGERING_BYTES = 256 << 10
-"""Far below the headroom of `Leadership.is_nearly_full`, so that a proposal with an index is never refused."""
+"""A flush is not deferred for more than this many bytes of proposals."""
 
 
 class Lost(Exception):
@@ -82,9 +82,6 @@ class Group:
         """For a `Machine`: the newest written entries, so that applying them need not read the log."""
         self._unapplied_bytes = 0
         self._proposals: deque[tuple[Proposed, Done]] = deque()
-        self._lingering: list[tuple[bytes, Done]] = []
-        self._lingering_bytes = 0
-        self._lingering_term = 0
         self._linger_is_timed = False
         self._hurry_at_ms: float | None = None
         """When the oldest proposal whose flush is deferred has waited long enough."""
@@ -105,15 +102,13 @@ class Group:
     def leader(self) -> int | None:
         return self.raft.leader
 
-    def propose(self, payloads: Sequence[bytes], done: Done, *, linger_ms: float = 0) -> Proposed:
-        """Append entries to the log.
+    def propose(self, payloads: Sequence[bytes], done: Done) -> Proposed:
+        """Append entries to the log, and ask for their flush.
 
         Args:
             done: Gets None once all entries are committed and applied on this node; otherwise `Lost`, `InDoubt` or
                 `GroupFailed`. The outcome stays open while the group has no leader, so callers need their own
                 timeout.
-            linger_ms: The entries are replicated at once, but their flush, and with it their commit, may wait this
-                long for `flush_now`. At most `LINGER_MS` is used.
 
         Raises:
             NotLeader: This node is not the leader.
@@ -121,14 +116,10 @@ class Group:
             GroupFailed: The replica has failed.
         """
         self._check()
-        self._propose_lingering()
         proposed = self.raft.propose(payloads, self._host.now_ms(), flush=False)
         self._proposals.append((proposed, done))
         self._host.wake(self)
-        if linger_ms:
-            self._defer_flush(sum(map(len, payloads)), min(linger_ms, LINGER_MS))
-        else:
-            self.flush_now()
+        self.flush_now()
         return proposed
 
     def propose_written(self, payloads: Sequence[bytes], linger_ms: float) -> None:
@@ -136,6 +127,10 @@ class Group:
 
         That spares it from decoding what it has just encoded. If that write fails, the next `GroupLog.write` must
         raise OSError.
+
+        Args:
+            linger_ms: The entries are replicated at once, but their flush, and with it their commit, may wait this
+                long for `flush_now`. At most `LINGER_MS` is used.
         """
         self._check()
         self.raft.propose(payloads, self._host.now_ms(), flush=False)
@@ -171,28 +166,7 @@ class Group:
     @property
     def next_index(self) -> int:
         """The index that this leader's next proposal will get."""
-        return self.raft.log.last_index + len(self._lingering) + 1
-
-    def propose_lazily(self, payload: bytes, done: Done) -> int:
-        """Queue an entry and return the index that it will get.
-
-        The entry is proposed with the next proposal or barrier, on `flush_now`, or after `LINGER_MS`. Call this only
-        when `propose` would be accepted. `done` is as for `propose`.
-        """
-        self._check()
-        raft = self.raft
-        if raft.leadership is None:
-            raise NotLeader(raft.leader)
-        self._drop_stale()
-        index = self.next_index
-        self._lingering.append((payload, done))
-        self._lingering_bytes += len(payload)
-        self._lingering_term = raft.term
-        if self._lingering_bytes > MAX_LINGERING_BYTES:
-            self.flush_now()
-        else:
-            self._hurry_within(LINGER_MS)
-        return index
+        return self.raft.log.last_index + 1
 
     def _defer_flush(self, size_bytes: int, linger_ms: float) -> None:
         # An append counts as in flight until it is flushed, so flush well before flow control would stop the next.
@@ -223,35 +197,12 @@ class Group:
             self.flush_now()
 
     def flush_now(self) -> None:
-        """Commit all proposals now, including the lazy ones and those whose flush is deferred."""
-        if self._lingering:
-            self._propose_lingering()
+        """Commit all proposals now, including those whose flush is deferred."""
         self._hurry_at_ms = None
         self._deferred_bytes = self._deferred_appends = 0
         leadership = self.raft.leadership
         if leadership is not None and leadership.flush():
             self._host.wake(self)
-
-    def _propose_lingering(self) -> None:
-        """Replicate the lazy proposals. Their flush waits for `flush_now`, so that a commit finds none in progress."""
-        self._drop_stale()
-        if not self._lingering:
-            return
-        lingering, self._lingering, self._lingering_bytes = self._lingering, [], 0
-        proposed = self.raft.propose([payload for payload, _ in lingering], self._host.now_ms(), flush=False)
-        for index, (_, done) in enumerate(lingering, proposed.first):
-            self._proposals.append((Proposed(proposed.term, index, index), done))
-        self._host.wake(self)
-
-    def _drop_stale(self) -> None:
-        """Fail the lazy proposals if the leadership that accepted them has ended."""
-        if self._lingering and (self.raft.leadership is None or self.raft.term != self._lingering_term):
-            self._lose_lingering()
-
-    def _lose_lingering(self) -> None:
-        for _, done in self._lingering:
-            self._host.scheduler.call_soon(done, Lost())
-        self._lingering, self._lingering_bytes = [], 0
 
     def change_members(self, change: Change, done: Done) -> Proposed:
         """Propose a membership change. Like `propose`, but may also raise `ChangeRefused`."""
@@ -278,7 +229,6 @@ class Group:
             self._check()
             if self.raft.term != term:
                 raise NotLeader(self.raft.leader)
-            self._propose_lingering()
             self.raft.barrier(done, self._host.now_ms())
         except (NotLeader, NotNow, GroupFailed) as error:
             self._host.scheduler.call_soon(done, error)
@@ -346,8 +296,6 @@ class Group:
             self.raft.outbox.output = output
             self.fail(error)
             return None
-        if self._lingering:
-            self._drop_stale()
         current = (self.raft.leader, self.raft.term)
         if current != self._reported_leader:
             self._reported_leader = current
@@ -493,7 +441,6 @@ class Group:
         self.failure = error
         self.raft.is_alone = False
         self._host.replica_stopped(self, wake_peers=wake_peers)
-        self._lose_lingering()
         self._fail_proposals(GroupFailed)
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
             # After a failed write or flush, the kernel may drop pages that this node has reported as written.

@@ -14,11 +14,11 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import PurePath
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any
 
 from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
-from storage.log import reader, timestamps
+from storage.log import reader
 from storage.log.partition import PartitionLog
 from storage.log.reader import EXTENT_BYTES, Skip, StoredBatch
 from storage.segment.cache import SegmentCache
@@ -30,7 +30,6 @@ from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.sidecar import Sidecar, read_sidecar
 from wire.errors import KafkaError
 from wire.records.batch import check_crc, parse_header
-from wire.records.search import first_at_or_after
 
 
 class NotSealed(Exception):
@@ -39,13 +38,6 @@ class NotSealed(Exception):
 
 class NotResolved(Exception):
     """The segment's transaction outcomes have not been written to its sidecar yet."""
-
-
-class TimePoint(NamedTuple):
-    """The run of batches starting at `offset` raises the maximum timestamp to `timestamp_ms`."""
-
-    timestamp_ms: int
-    offset: int
 
 
 class SealedSegment:
@@ -177,44 +169,6 @@ class SealedSegment:
             if batch.is_transactional and skip(batch.producer_id, batch.base_offset):
                 continue
             yield batch
-
-    def time_index(self, partition: int) -> list[TimePoint]:
-        """Return the points at which the maximum timestamp grows, at the granularity of index runs."""
-        index = self.partitions[partition]
-        self._segment.load(index)
-        points: list[TimePoint] = []
-        for timestamp, base in zip(index.timestamps, index.bases, strict=True):
-            if not points or timestamp > points[-1].timestamp_ms:
-                points.append(TimePoint(timestamp, base))
-        return points
-
-    def offset_for_timestamp(
-        self, partition: int, timestamp_ms: int, *, committed: bool = True
-    ) -> tuple[int, int] | None:
-        """Return (offset, timestamp) of the first record at or after `timestamp_ms`, or None.
-
-        With `committed`, aborted records are ignored, and NotResolved is raised if no sidecar covers the partition.
-        """
-        log = self._log(partition)
-        skip: Skip | None = None
-        if committed:
-            settled = self.settled
-            if settled is None or partition not in settled.partitions:
-                raise NotResolved(f"{self.path}: no sidecar covers partition {partition} yet")
-            skip = skip_aborted(settled, partition)
-            log.log_start_offset = settled.partitions[partition].first
-        try:
-            for batch in timestamps.at_or_after(log, timestamp_ms, log.end_offset):
-                if batch is None or (
-                    skip and batch.is_transactional and skip(batch.producer_id, batch.base_offset)
-                ):
-                    continue
-                found = first_at_or_after(batch.data, timestamp_ms, log.log_start_offset)
-                if found is not None:
-                    return found
-        except KafkaError as error:
-            raise self._corrupt(error, partition, log.log_start_offset) from error
-        return None
 
     def _corrupt(self, error: KafkaError, partition: int, offset: int) -> CorruptLog:
         """Convert a read error to CorruptLog, with the position of the damage or of the run that contains it."""

@@ -326,23 +326,6 @@ class ReplicaRecovery(ChainScan):
         self.disk.flush_dir(self.directory)
         child.close()
 
-    def apply_log_starts(self, log_start_offsets: Mapping[int, int]) -> None:
-        """Apply the stored log start offsets. Raises CorruptLog if one is beyond its partition's end."""
-        for partition, offset in log_start_offsets.items():
-            if not self.first <= partition <= self.last:
-                continue
-            log = self.partitions[partition - self.first]
-            if partition not in self.known:
-                # Retention has dropped all of the partition's data.
-                log.end_offset = log.high_watermark = offset
-            if offset > log.end_offset:
-                path = self.found[-1].segment.path
-                raise CorruptLog(
-                    path, 0, f"partition {partition} ends at {log.end_offset}, its log start is {offset}"
-                )
-            log.log_start_offset = max(log.log_start_offset, offset)
-            log.transactions.drop_aborted_below(offset)
-
 
 def open_replica(
     disk: Disk,
@@ -356,7 +339,6 @@ def open_replica(
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
     start_offsets: Mapping[int, int] | None = None,
-    log_start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
     has_all_writes: bool = False,
 ) -> tuple[RangeReplica, RecoveryReport]:
@@ -366,7 +348,6 @@ def open_replica(
 
     Args:
         start_offsets: The initial offsets of a range that did not start at 0.
-        log_start_offsets: The log start offsets that the owner has stored, by partition.
         durable_ends: For each segment id, the file position known to be durable.
         has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
             damage, unless a killed process can have left it.
@@ -385,7 +366,6 @@ def open_replica(
         opening.has_all_writes = has_all_writes
         opening.scan_chain(start_offsets)
         repair(opening, opening.durable_ends)
-        opening.apply_log_starts(log_start_offsets or {})
     except BaseException:
         opening.close()
         raise

@@ -169,9 +169,3 @@ class Coordinator:
             living += group.members.values()
         for transaction in living:
             transaction.forget_topic(name)
-
-    def close(self) -> None:
-        """Cancel all timers."""
-        self.ending.close()
-        self.open.close()
-        self.multi_producer.close()

@@ -228,11 +228,6 @@ class OpenTransactions:
         self._timer_at_ms = now_ms + delay_ms
         self._timer = self._scheduler.call_later(delay_ms, self.expire)
 
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
 
 def _ignore_result(_: KafkaError | None) -> None:
     """No client waits for a timeout abort, and the store reports its own failure."""

@@ -241,8 +241,3 @@ class CommitProtocol:
                 # The record exists from before the first Join is answered until all participants have the outcome.
                 status.aborted.append(key)
         return status
-
-    def close(self) -> None:
-        """Cancel all timers."""
-        self.votes.close()
-        self.resolution.close()

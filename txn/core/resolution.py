@@ -226,7 +226,3 @@ class Resolution:
             return  # The next coordinator continues from the records that it finds.
         if self._unrecorded or self._deletions:
             self._scheduler.call_soon(self._write_records)
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()

@@ -155,10 +155,6 @@ class Votes:
         if self._ballots and self._timer is None:
             self._timer = self._scheduler.call_later(RETRY_MS, self._retry)
 
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-
 
 def _lost_writes() -> KafkaError:
     message = "a partition may have lost writes of this transaction, because several replicas failed"

@@ -77,11 +77,6 @@ class MultiProducerTransactions:
         self._groups.update(((group.sink, group.batch), group) for group in groups)
         self._arm_timer()
 
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-
     # -- queries
 
     def last_done(self, sink: str) -> GroupOutcome | None:
@@ -120,9 +115,6 @@ class MultiProducerTransactions:
     def undecided_sinks(self) -> set[str]:
         """Return the sinks that have an undecided batch."""
         return {sink for sink, _ in self._groups}
-
-    def get(self, sink: str, batch: int) -> MultiProducerTransaction | None:
-        return self._groups.get((sink, batch))
 
     def __iter__(self) -> Iterator[MultiProducerTransaction]:
         return iter(self._groups.values())

@@ -31,7 +31,7 @@ HEADER_BYTES: Final = len(HEADER)
 RECORDS: Final = 1
 """A chunk of the records: [key, version, value, ...]."""
 END: Final = 2
-"""The last frame: [record count, next sequence, the owner's note]."""
+"""The last frame: [record count, `RESERVED`, the owner's note]."""
 
 _FRAME: Final = Struct("<IIIQ")
 FRAME_HEADER_BYTES: Final = _FRAME.size
@@ -51,7 +51,6 @@ class Image:
 
     records: dict[str, Record] = field(default_factory=dict)
     lsn: int = 0
-    next_sequence: int = 1
     snapshot_bytes: int = 0
     note: Value = None
     """The owner's data; see `SnapshotFile`."""
@@ -112,7 +111,7 @@ def load_snapshot(disk: Disk, path: str) -> Image:
                 made = map(_new, repeat(Record), zip(content[2::3], content[1::3], strict=True))
                 image.records.update(zip(content[::3], made, strict=True))
                 continue
-            count, image.next_sequence, image.note = content
+            count, _, image.note = content
         except (ValueError, TypeError) as error:
             raise _undecodable(path, position, error) from error
         if count != len(image.records):

@@ -27,7 +27,7 @@ class Proposer(Protocol):
         ...
 
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        """Propose a batch and return its lsn. Sending may be delayed until `flush_now`.
+        """Propose a batch and return its lsn.
 
         `lost()` is called later if the batch can never commit. Raises `NotLeading` or `TryAgain`.
         """
@@ -35,10 +35,6 @@ class Proposer(Protocol):
 
     def barrier(self, done: Callback) -> None:
         """Call `done(None)` when a majority has written all that was proposed, or `done(NotLeading)`."""
-        ...
-
-    def flush_now(self) -> None:
-        """Send pending proposals now, because a caller is waiting for them."""
         ...
 
 
@@ -75,7 +71,7 @@ class LeaderJournal:
         self.uncommitted.append(batch)
 
     def flush_now(self) -> None:
-        self._proposer.flush_now()
+        """Do nothing, because every batch is proposed and flushed at once."""
 
     def when_replicated(self, callback: Callback) -> None:
         self._proposer.barrier(callback)
@@ -87,8 +83,6 @@ class LeaderJournal:
         self._durable_waiters.add(lsn, callback)
         if lsn <= self.durable_lsn or self.failure is not None:
             self._wake()
-        else:
-            self._proposer.flush_now()
 
     def when_recorded(self, lsn: int, callback: Callback) -> None:
         if self.failure is None:

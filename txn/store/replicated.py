@@ -42,13 +42,11 @@ class Replicated:
         self._options = options
         self._scheduler = scheduler
         self._committed_lsn = image.lsn
-        self._committed_sequence = image.next_sequence
         self._state = State(
             schema,
             max_key_bytes=options.max_key_bytes,
             records=image.records,
             lsn=image.lsn,
-            next_sequence=image.next_sequence,
         )
         self._watches = Watches(scheduler, self._committed_under)
         self._leading: LeaderJournal | None = None
@@ -113,7 +111,6 @@ class Replicated:
             batch = self._decode(lsn, payload)
             self._state.commit(batch)
         self._committed_lsn = lsn
-        self._committed_sequence = batch.next_sequence
         self.snapshots.grew(len(payload))
         self._watches.publish(lsn, batch.effects)
         self._advance(lsn)
@@ -133,9 +130,9 @@ class Replicated:
 
     def _decode(self, lsn: int, payload: bytes) -> Batch:
         try:
-            next_sequence, flat, deletes = msgpack.unpackb(payload, strict_map_key=False)
+            _, flat, deletes = msgpack.unpackb(payload, strict_map_key=False)
             puts = dict(zip(flat[::2], flat[1::2], strict=True))
-            return self._state.plan_given(lsn, next_sequence, puts, deletes)
+            return self._state.plan_given(lsn, puts, deletes)
         except (ValueError, TypeError, msgpack.UnpackException, InvalidOperation) as error:
             raise Diverged(f"committed batch {lsn} does not apply to the local state: {error}") from error
 
@@ -159,14 +156,14 @@ class Replicated:
     def _roll_back(self) -> None:
         """Undo this node's uncommitted batches."""
         if self._leading is not None and self._leading.uncommitted:
-            self._state.undo(list(self._uncommitted), self._committed_lsn, self._committed_sequence)
+            self._state.undo(list(self._uncommitted), self._committed_lsn)
             self._leading.uncommitted.clear()
 
     # Snapshots.
 
     def snapshot(self, note: Value) -> None:
         """Start writing a snapshot of the committed state, unless one is in progress."""
-        self.snapshots.begin(self.applied_lsn, self._committed_sequence, list(self._uncommitted), note)
+        self.snapshots.begin(self.applied_lsn, list(self._uncommitted), note)
 
     def restore(self, image: Image) -> None:
         """Install another node's snapshot, unless the local state is at least as new.
@@ -177,9 +174,8 @@ class Replicated:
             return
         self.follow(self._following.leader)
         self.snapshots.drop()
-        self._state.replace(image.records, image.lsn, image.next_sequence)
+        self._state.replace(image.records, image.lsn)
         self._committed_lsn = image.lsn
-        self._committed_sequence = image.next_sequence
         self.note = image.note
         self._watches.restart()
         self._advance(image.lsn)

@@ -94,7 +94,7 @@ class ReplicatedSnapshots:
     def grew(self, size_bytes: int) -> None:
         self._grown_bytes += size_bytes
 
-    def begin(self, lsn: int, next_sequence: int, uncommitted: Sequence[Batch], note: Value) -> None:
+    def begin(self, lsn: int, uncommitted: Sequence[Batch], note: Value) -> None:
         if self._work is not None or self._is_renaming or self._is_stopped:
             return
         try:
@@ -105,7 +105,6 @@ class ReplicatedSnapshots:
                 self._options,
                 self._state,
                 lsn=lsn,
-                next_sequence=next_sequence,
                 without=uncommitted,
                 note=note,
                 done=self._written,

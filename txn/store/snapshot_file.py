@@ -15,7 +15,7 @@ import msgpack
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.store import frames
-from txn.store.core.ops import Record, Value
+from txn.store.core.ops import RESERVED, Record, Value
 from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
 
@@ -35,7 +35,6 @@ class SnapshotFile:
         state: State,
         *,
         lsn: int,
-        next_sequence: int,
         without: Sequence[Batch] = (),
         note: Value = None,
         done: Written,
@@ -44,13 +43,11 @@ class SnapshotFile:
 
         Args:
             lsn: The lsn of the state before the batches in `without`.
-            next_sequence: The sequence counter at that lsn.
             without: The most recent batches, whose effects are excluded; see `State.freeze`.
             note: Opaque data of the owner, stored with the snapshot.
             done: Called with None when the file is durable, or with the error.
         """
         self.lsn = lsn
-        self.next_sequence = next_sequence
         self.note = note
         self.end = 0
         self.records = 0
@@ -114,7 +111,7 @@ class SnapshotFile:
     def _write_end(self) -> None:
         self._release()
         try:
-            self._write_frame(frames.END, msgpack.packb([self.records, self.next_sequence, self.note]))
+            self._write_frame(frames.END, msgpack.packb([self.records, RESERVED, self.note]))
             self._disk.start_flush(self.file, self._flushed)
         except OSError as error:
             self._done(error)

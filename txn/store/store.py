@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 import msgpack
 
 from txn.store.core.errors import InvalidOperation, LimitExceeded, StoreFailed, TryAgain
-from txn.store.core.ops import Applied, Op, Record
+from txn.store.core.ops import RESERVED, Applied, Op, Record
 from txn.store.core.schema import IndexKey, Options
 from txn.store.core.state import Batch, State
 from txn.store.core.waiters import Callback
@@ -93,7 +93,7 @@ class MetaStore:
 
         Args:
             ops: The operations. Values are not copied and must not be mutated afterwards.
-            lazily: Set if nothing waits for this batch. The journal then sends it with a later one.
+            lazily: Set if nothing waits for this batch. A shard's journal then sends it with a later one.
 
         Raises:
             Conflict: A version condition failed.
@@ -106,14 +106,14 @@ class MetaStore:
         lsn = journal.begin()
         state = self._state
         batch = state.plan(ops, lsn)
-        if not batch.effects and batch.next_sequence == state.next_sequence:
-            return Applied(state.lsn, batch.assigned)
+        if not batch.effects:
+            return Applied(state.lsn)
         payload = self._encode(batch)
         journal.append(batch, payload)
         if not lazily:
             journal.flush_now()
         state.commit(batch)
-        return Applied(batch.lsn, batch.assigned)
+        return Applied(batch.lsn)
 
     def _encode(self, batch: Batch) -> bytes:
         puts: list[object] = []
@@ -124,7 +124,7 @@ class MetaStore:
             else:
                 puts += (key, new.value)
         try:
-            payload: bytes = self._packer.pack([batch.next_sequence, puts, deletes])
+            payload: bytes = self._packer.pack([RESERVED, puts, deletes])
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidOperation(f"a key or value that is not plain msgpack data: {error}") from error
         if len(payload) > self._options.max_batch_bytes:

@@ -10,7 +10,6 @@ from collections.abc import Iterable
 
 from broker.net.call import Steps
 from broker.replicas.topics import ReplicatedTopic
-from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 
 
@@ -31,7 +30,5 @@ def catch_up_on_transactions(topic: ReplicatedTopic | None, indexes: Iterable[in
     """
     for index in indexes:
         if topic is not None and 0 <= index < len(topic.partitions):
-            partition = topic.partitions[index]
-            if isinstance(partition.log, RangeReplica):
-                yield from catch_up(partition)
+            yield from catch_up(topic.partitions[index])
         yield 1

@@ -84,7 +84,6 @@ class Metadata:
         image = read_newest(disk, METADATA_DIRECTORY)
         self.snapshot_lsn = self.last_index = image.lsn
         self.snapshot_term = self.last_term = 0
-        self.next_sequence = image.next_sequence
         self.records: Records = {key: record.value for key, record in image.records.items()}
         self.members: Membership | None = None
         """None if neither snapshot nor log has a membership; the founders are then the members."""
@@ -127,7 +126,7 @@ class Metadata:
         if entry.kind is Kind.MEMBERSHIP and is_new:
             self.members = membership.decode(entry.payload)
         elif entry.kind is Kind.NORMAL and is_new:
-            self.next_sequence, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
+            _, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
             self.records.update(zip(flat[::2], flat[1::2], strict=True))
             for key in deletes:
                 self.records.pop(key, None)
@@ -167,10 +166,8 @@ class Replica:
 
     last_index: int
     last_term: int
-    known_commit: int
-    """The highest index that is known to be committed."""
     known_term: int
-    """The term at `known_commit`."""
+    """The term of the last entry that is known to be committed."""
     members: Membership
     ends: dict[int, int]
     """The end offset of each partition."""
@@ -205,7 +202,6 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
         return Replica(
             numbering.last_index,
             numbering.last_term if numbering.last_term is not None else header.previous_term,
-            scan.commit_index,
             _term_at(own, scan.commit_index),
             membership.decode(members),
             {log.partition: log.end_offset for log in scan.partitions},

@@ -65,6 +65,7 @@ from storage.segment.numbering import MEMBERSHIP, NORMAL
 from storage.segment.numbering import Entry as StoredEntry
 from storage.segment.payloads import Outcomes, encode_transaction_entry
 from txn import keys
+from txn.store.core.ops import RESERVED
 from wire.errors import KafkaError
 
 OPS_IN_BATCH: Final = 1000
@@ -84,8 +85,6 @@ class Found:
     last_term: int
     last_index: int
     """The term and index of the last entry of the metadata log."""
-    promised_term: int
-    """The term in the metadata group's hard state."""
     ranges: dict[int, RangeRecord]
     replicas: dict[int, Replica] = field(default_factory=dict)
     """By Raft group."""
@@ -154,7 +153,6 @@ class Recovery:
                 metadata.members or Membership(frozenset(self._founders())),
                 metadata.last_term,
                 metadata.last_index,
-                table.state(METADATA_GROUP).term,
                 metadata.ranges,
             )
             self._inspect_ranges(found, metadata, table)
@@ -393,7 +391,7 @@ class Recovery:
         batches: list[bytes] = []
         for start in range(0, len(puts), OPS_IN_BATCH):
             flat = [one for put in puts[start : start + OPS_IN_BATCH] for one in put]
-            batches.append(msgpack.packb([self._metadata.next_sequence, flat, []]))
+            batches.append(msgpack.packb([RESERVED, flat, []]))
         return batches
 
 

@@ -73,9 +73,6 @@ class _Proposer:
             raise TryAgain("too many metadata writes are uncommitted")
         return self._group.next_index
 
-    def flush_now(self) -> None:
-        self._group.flush_now()
-
     def barrier(self, done: Done) -> None:
         self._barriers_started += 1
         number = self._barriers_started
@@ -106,7 +103,7 @@ class _Proposer:
                 lost()
 
         try:
-            return self._group.propose_lazily(payload, done)
+            return self._group.propose([payload], done).last
         except NotNow as refusal:
             raise TryAgain(str(refusal)) from refusal
         except (NotLeader, GroupFailed) as refusal:
@@ -153,7 +150,6 @@ class MetadataGroup:
         self._on_lead = on_lead
         self._on_follow = on_follow
         self._fatal = fatal
-        self._limits = limits
         self.replicated = Replicated.open(disk, directory, schema, scheduler, options)
         self.log = FileLog(disk, scheduler, f"{directory}/log", part_bytes=limits.part_bytes)
         self._applied_term = 0

@@ -175,8 +175,3 @@ class PeerDirectory:
         """Return the node's client address from its last heartbeat, however old."""
         found = self._heartbeats.get(node)
         return found[0] if found is not None else None
-
-    def leader(self) -> int | None:
-        """Return the node that most recently claimed to lead the metadata group."""
-        leading = [(seen_ms, node) for node, (_, seen_ms, leads) in self._heartbeats.items() if leads]
-        return max(leading)[1] if leading else None

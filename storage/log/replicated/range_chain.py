@@ -146,10 +146,6 @@ class RangeChain(RangeReader):
         ends = {log.partition: log.end_offset for log in self._partitions if log.end_offset}
         return Parent((self.first, self.last), segments, self.ancestry, ends, self.names)
 
-    def retired_in(self) -> int:
-        """Return the term of the retire entry, which is at least the term of all of the range's data."""
-        return self.term_at(self._retired_at) or 0
-
     def _segment_of(self, index: int) -> Segment | None:
         at = bisect_right(self._numbered, index, key=_first_index) - 1
         return self._numbered[at] if at >= 0 else None

@@ -7,7 +7,7 @@ on a naive model.
 from __future__ import annotations
 
 from raftish.core.entries import Kind
-from txn.store import ABSENT, ANY, WITHIN_BATCH, Delete, Put, PutSequential, Snapshot
+from txn.store import ABSENT, ANY, WITHIN_BATCH, Delete, Put, Snapshot
 
 
 class Violation(AssertionError):
@@ -28,7 +28,6 @@ class Naive:
 
     def __init__(self):
         self.at = [{}]
-        self.sequence = 1
         self.changes = [{}]
         """By index: {key: (old, new)}, each (value, version) or None."""
 
@@ -36,31 +35,23 @@ class Naive:
         self.at.append(self.at[-1])
         self.changes.append({})
 
-    def apply(self, ops, keys):
+    def apply(self, ops):
         before = self.at[-1]
         after = dict(before)
         lsn = len(self.at)
-        given = []
         touched = set()
         for op in ops:
-            if isinstance(op, PutSequential):
-                key = f"{op.prefix}{self.sequence:016d}"
-                self.sequence += 1
-                require(key not in after, "the sequence number of", key, "was given before")
-                given.append(key)
-            else:
-                key = op.key
-                actual = after[key][1] if key in after else ABSENT
-                if key in touched and actual != ABSENT:
-                    actual = WITHIN_BATCH
-                require(op.expect in (ANY, actual), lsn, "holds", op, "where", key, "has version", actual)
-            if isinstance(op, Put | PutSequential):
+            key = op.key
+            actual = after[key][1] if key in after else ABSENT
+            if key in touched and actual != ABSENT:
+                actual = WITHIN_BATCH
+            require(op.expect in (ANY, actual), lsn, "holds", op, "where", key, "has version", actual)
+            if isinstance(op, Put):
                 after[key] = (op.value, lsn)
                 touched.add(key)
             elif isinstance(op, Delete):
                 after.pop(key, None)
                 touched.add(key)
-        require(tuple(given) == tuple(keys), "batch", lsn, "was given", keys, "and is committed with", given)
         self.at.append(after)
         self.changes.append(
             {key: (before.get(key), after.get(key)) for key in touched if before.get(key) != after.get(key)}
@@ -72,7 +63,7 @@ class Batch:
 
     def __init__(self, ops, applied, term, floor):
         self.ops = ops
-        self.lsn, self.keys = applied.lsn, applied.keys
+        self.lsn = applied.lsn
         self.term = term
         self.floor = floor
         """The highest position acknowledged before the batch was submitted."""
@@ -146,7 +137,7 @@ class Checker:
         require(batch is not None, "no client proposed entry", entry.index, "of term", entry.term)
         require(batch.outcome != "lost", "batch", batch.lsn, "of term", batch.term, "was reported as lost")
         self.counts["committed"] += 1
-        self.naive.apply(batch.ops, batch.keys)
+        self.naive.apply(batch.ops)
 
     # States.
 

@@ -20,14 +20,12 @@ from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from txn.store import (
     BatchLost,
-    Check,
     Conflict,
     Delete,
     IndexSpec,
     Options,
     OutcomeUnknown,
     Put,
-    PutSequential,
     Schema,
     StoreFailed,
 )
@@ -292,10 +290,8 @@ class World:
                 ops.append(Put(key, value, expect))
             elif draw < 0.75:
                 ops.append(Delete(key, expect))
-            elif draw < 0.9:
-                ops.append(PutSequential("/q/", self.values))
             else:
-                ops.append(Check(key, actual))
+                ops.append(Put(f"/q/{self.values}", self.values))
         return ops
 
     def write(self, node):

@@ -16,14 +16,11 @@ from txn.store.core.indexes import IndexChange, SecondaryIndex
 from txn.store.core.ops import (
     ABSENT,
     ANY,
-    SEQUENCE_DIGITS,
     WITHIN_BATCH,
-    Check,
     Delete,
     Effect,
     Op,
     Put,
-    PutSequential,
     Record,
     Value,
 )
@@ -34,21 +31,18 @@ from txn.store.core.view import FrozenView
 _FIRST_CHUNK = 32
 _CHUNK = 512
 _new = tuple.__new__  # equivalent to a NamedTuple's constructor, at half the cost
-_MAX_SEQUENCE = 10**SEQUENCE_DIGITS - 1
 
 
 class Batch(Struct, frozen=True):
     """A validated batch, ready for `commit`. `effects` is empty if it changes no record."""
 
     lsn: int
-    next_sequence: int
     effects: list[Effect]
     index_changes: list[IndexChange]
-    assigned: tuple[str, ...]
 
 
 class State:
-    """Records, indexes and the two counters (lsn, sequence)."""
+    """The records, their indexes and the lsn of the last batch."""
 
     def __init__(
         self,
@@ -57,10 +51,8 @@ class State:
         max_key_bytes: int,
         records: dict[str, Record] | None = None,
         lsn: int = 0,
-        next_sequence: int = 1,
     ) -> None:
         self.lsn = lsn
-        self.next_sequence = next_sequence
         self._max_key_bytes = max_key_bytes
         self._short_key = max_key_bytes // 4
         """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
@@ -76,7 +68,7 @@ class State:
         self._plans = 0
         self._view: FrozenView | None = None
 
-    def replace(self, records: dict[str, Record], lsn: int, next_sequence: int) -> None:
+    def replace(self, records: dict[str, Record], lsn: int) -> None:
         """Replace the whole state. No view may be frozen. Exceptions from index key functions propagate."""
         assert self._view is None, "a frozen view of it is being read"
         self._records = records
@@ -84,7 +76,6 @@ class State:
         for index in self._indexes.values():
             index.rebuild(records)
         self.lsn = lsn
-        self.next_sequence = next_sequence
 
     def __len__(self) -> int:
         return len(self._records)
@@ -101,10 +92,8 @@ class State:
         `LimitExceeded`.
         """
         lsn = lsn or self.lsn + 1
-        next_sequence = self.next_sequence
         short = self._short_key
         written: dict[str, Record | None] = {}
-        assigned: list[str] = []
         for op in ops:
             if type(op) is Put:
                 key = op.key
@@ -117,20 +106,11 @@ class State:
                 if op.expect != ANY:
                     self._expect(op.key, op.expect, written)
                 written[op.key] = None
-            elif type(op) is PutSequential:
-                key, next_sequence = self._next_key(op.prefix, next_sequence, written)
-                self._check_key(key)
-                written[key] = Record(op.value, lsn)
-                assigned.append(key)
-            elif type(op) is Check:
-                self._expect(op.key, op.expect, written)
             else:
                 raise InvalidOperation(f"not an operation: {op!r}")
-        return self._batch(lsn, next_sequence, written, tuple(assigned))
+        return self._batch(lsn, written)
 
-    def plan_given(
-        self, lsn: int, next_sequence: int, puts: Mapping[str, Value], deletes: Iterable[str]
-    ) -> Batch:
+    def plan_given(self, lsn: int, puts: Mapping[str, Value], deletes: Iterable[str]) -> Batch:
         """Rebuild a batch from the net effects that another node planned against the same state.
 
         Raises:
@@ -143,11 +123,9 @@ class State:
             if key not in self._records:
                 raise ValueError(f"batch {lsn} deletes {key}, which is not there")
             written[key] = None
-        return self._batch(lsn, next_sequence, written, ())
+        return self._batch(lsn, written)
 
-    def _batch(
-        self, lsn: int, next_sequence: int, written: dict[str, Record | None], assigned: tuple[str, ...]
-    ) -> Batch:
+    def _batch(self, lsn: int, written: dict[str, Record | None]) -> Batch:
         records = self._records
         effects: list[Effect] = []
         index_changes: list[IndexChange] = []
@@ -161,7 +139,7 @@ class State:
             for index in self._indexes_by_head.get(key[: self._head], ()):
                 if key.startswith(index.prefix) and (change := index.plan(effect, self._plans)) is not None:
                     index_changes.append(change)  # noqa: PERF401
-        return Batch(lsn, next_sequence, effects, index_changes, assigned)
+        return Batch(lsn, effects, index_changes)
 
     def commit(self, batch: Batch) -> None:
         """Apply the most recently planned batch."""
@@ -181,10 +159,9 @@ class State:
         for change in batch.index_changes:
             change.owner.apply(change)
         self.lsn = batch.lsn
-        self.next_sequence = batch.next_sequence
 
-    def undo(self, batches: Sequence[Batch], lsn: int, next_sequence: int) -> None:
-        """Roll back the most recent batches, given oldest first, and restore `lsn` and `next_sequence`.
+    def undo(self, batches: Sequence[Batch], lsn: int) -> None:
+        """Roll back the most recent batches, given oldest first, and restore `lsn`.
 
         A frozen view is not affected.
         """
@@ -202,7 +179,6 @@ class State:
                         self._keys.add(key)
                     self._records[key] = old
         self.lsn = lsn
-        self.next_sequence = next_sequence
 
     def _check_key(self, key: object) -> None:
         if type(key) is not str or not key:
@@ -221,17 +197,6 @@ class State:
             actual = ABSENT if record is None else record.version
         if expect not in (ANY, actual):
             raise Conflict(key, expect, actual)
-
-    def _next_key(self, prefix: str, number: int, written: dict[str, Record | None]) -> tuple[str, int]:
-        if type(prefix) is not str:
-            raise InvalidOperation(f"a prefix must be a string, not {prefix!r}")
-        while number <= _MAX_SEQUENCE:
-            key = f"{prefix}{number:0{SEQUENCE_DIGITS}d}"
-            number += 1
-            # A plain Put may have used a key of the same form. Never overwrite it.
-            if key not in self._records and key not in written:
-                return key, number
-        raise LimitExceeded("the sequence numbers are exhausted")
 
     # -- reading
 

@@ -53,10 +53,6 @@ class Watch:
         self._queued: list[Event] = []
         self._cancelled = False
 
-    @property
-    def cancelled(self) -> bool:
-        return self._cancelled
-
     def cancel(self) -> None:
         """Stop the watch and discard its queued events. Idempotent."""
         if not self._cancelled:

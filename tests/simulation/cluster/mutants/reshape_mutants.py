@@ -81,7 +81,7 @@ def inherits_no_unresolved_transactions():
 
 
 def _is_inherited(segment):
-    return directory(keys.range_of(segment.segment_id)) not in segment.path
+    return directory(segment.segment_id // keys.SEGMENTS_PER_RANGE) not in segment.path
 
 
 def begins_in_the_first_term():

@@ -12,7 +12,7 @@ from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse
 from raftish.core.raft import NotLeader, Role
 from raftish.host import elections
-from raftish.host.group import LINGER_MS, MAX_LINGERING_BYTES, GroupFailed, InDoubt, Lost
+from raftish.host.group import GroupFailed, InDoubt, Lost
 from raftish.host.host import Host
 from raftish.net.codec import decode, encode
 from raftish.net.datagram import Gate, Sender
@@ -172,72 +172,6 @@ def test_proposals_of_one_iteration_share_a_flush_and_a_message():
     cluster.run_until(lambda: len(outcomes) == 50)
     assert disk.flushes["log-0"] - flushes <= 2
     assert wire.messages - messages <= 4
-
-
-def test_lingering_proposal_is_sent_with_the_next_one():
-    cluster = Cluster(groups=1).elect()
-    leader, outcomes = cluster.leader(0), []
-    before = cluster.wires[leader.raft.node_id].messages
-
-    def lazily(text):
-        index = leader.propose_lazily(text, lambda error: outcomes.append((text, error)))
-        assert index == leader.next_index - 1
-        return index
-
-    first = leader.raft.log.last_index + 1
-    assert [lazily(b"a"), lazily(b"b")] == [first, first + 1]
-    cluster.scheduler.advance(LINGER_MS / 2)
-    assert leader.raft.log.last_index == first - 1, "it is not proposed yet"
-    assert leader.propose([b"c"], lambda error: outcomes.append((b"c", error))).last == first + 2
-    cluster.run_until(lambda: len(outcomes) == 3)
-    assert outcomes == [(b"a", None), (b"b", None), (b"c", None)]
-    assert cluster.wires[leader.raft.node_id].messages == before + 2, "one message to each of the others"
-    # It is also sent after the linger time, or when a caller waits for it.
-    lazily(b"d")
-    cluster.scheduler.advance(2 * LINGER_MS)
-    assert leader.raft.log.last_index == first + 3
-    lazily(b"e")
-    leader.flush_now()
-    assert leader.raft.log.last_index == first + 4
-    # A large proposal does not linger.
-    lazily(bytes(MAX_LINGERING_BYTES + 1))
-    assert leader.raft.log.last_index == first + 5
-    # Membership changes and leadership transfers are ordered after it.
-    lazily(b"f")
-    changed = leader.change_members(
-        Change(Step.REMOVE, next(n for n in cluster.names if n != leader.raft.node_id)), print
-    )
-    assert changed.first == first + 7
-    cluster.run_until(lambda: len(outcomes) == 7)
-    assert [text for text, _ in outcomes[3:]] == [b"d", b"e", bytes(MAX_LINGERING_BYTES + 1), b"f"]
-    lazily(b"g")
-    leader.transfer(next(n for n in leader.raft.membership.voters if n != leader.raft.node_id))
-    cluster.run_until(lambda: len(outcomes) == 8)
-    assert outcomes[-1] == (b"g", None)
-
-
-@pytest.mark.parametrize("how", ["another leader", "a failure"])
-def test_lingering_proposals_are_lost_with_the_leadership(how):
-    cluster = Cluster(groups=1).elect()
-    leader, outcomes = cluster.leader(0), []
-    if how == "a failure":
-        leader.propose_lazily(b"a", outcomes.append)
-        leader.fail(OSError(5, "device"))
-        cluster.scheduler.advance(1)
-        with pytest.raises(GroupFailed):
-            leader.propose_lazily(b"b", outcomes.append)
-    else:
-        node = leader.raft.node_id
-        other = next(one for one in cluster.names if one != node)
-        leader.propose_lazily(b"a", outcomes.append)
-        cluster.hosts[node].received(0, Heartbeat(other, node, leader.raft.term + 1, 1, 0))
-        with pytest.raises(NotLeader):
-            leader.propose_lazily(b"b", outcomes.append)
-        cluster.scheduler.advance(1)
-        assert leader.next_index == leader.raft.log.last_index + 1
-    cluster.scheduler.advance(1000)
-    assert [type(outcome) for outcome in outcomes] == [Lost]
-    assert cluster.machines[leader.raft.node_id, 0].texts == []
 
 
 def test_barrier_succeeds_only_on_the_leader_of_the_given_term():

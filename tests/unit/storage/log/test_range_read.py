@@ -142,13 +142,6 @@ def test_log_start_hides_what_is_below(three: Owner) -> None:
     assert look_up(three, 0, 0, 9) is None
 
 
-def test_moved_log_start_is_kept_by_the_owner(three: Owner) -> None:
-    three.log.close()
-    three.open(log_start_offsets={0: 5, 9: 1})
-    assert [three.log.partition(number).log_start_offset for number in range(3)] == [5, 0, 0]
-    assert bases(three, 5) == [4]
-
-
 # Skipping aborted batches.
 
 

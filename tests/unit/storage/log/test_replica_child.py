@@ -115,7 +115,7 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     assert replica.as_parent() is None
     chain.settle()
     assert replica.is_retired
-    assert replica.retired_in() == 2
+    assert replica.term_at(replica._retired_at) == 2
     parent = replica.as_parent()
     assert parent is not None
     assert [one.segment_id for one in parent.segments] == [1, 2, 3]
@@ -126,7 +126,7 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     replica.close()
     again = opened(chain.disk, FOLDER, 0, PARTITIONS - 1)
     assert again.is_retiring
-    assert again.retired_in() == 2
+    assert again.term_at(again._retired_at) == 2
     again.commit_to(again.last_index)
     assert again.is_retired
 

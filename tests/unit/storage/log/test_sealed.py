@@ -10,13 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from storage.log.sealed import NotResolved, NotSealed, SealedSegment, TimePoint, open_sealed
+from storage.log.sealed import NotResolved, NotSealed, open_sealed
 from storage.segment.format import GUARDED_BYTES, CorruptLog, sidecar_path
 from tests.support.sim.layout import seal
-from tests.support.sim.node import SimNode, batch
-from tests.support.sim.producer import Producer, create_topic, produce_fields
+from tests.support.sim.node import SimNode
+from tests.support.sim.producer import Producer, create_topic
 from tests.support.sim.sealed import export, sealed_paths, segment_paths
-from wire.apis import ApiKey
 
 ROOT = Path(__file__).resolve().parents[4]
 
@@ -104,30 +103,6 @@ def test_open_segment_stays_readable_after_its_file_is_removed(path: Path) -> No
         assert segment.topic == "t"
 
 
-def test_offsets_are_found_by_time() -> None:
-    world = SimNode()
-    create_topic(world.client(), "t")
-    producer = Producer(world.client(), "p")
-    producer.init()
-    for number in range(10):
-        data = {0: batch(b"x" * 9_000, timestamp=1_000 + number)}
-        world.client().ask(ApiKey.PRODUCE, 9, **produce_fields("t", data))
-    producer.send("t", {0: [b"aborted"]})  # has the latest timestamp
-    producer.end(commit=False)
-    seal(world)
-    world.scheduler.advance(3_000)
-    with SealedSegment(world.disk, sealed_paths(world)[0]) as segment:
-        points = segment.time_index(0)
-        assert points[0] == TimePoint(1_000, 0)
-        assert points == sorted(points)
-        assert points[-1] == TimePoint(1_700_000_000_000, 9), "a small batch is in the run of the one before"
-        assert len(points) == 10
-        for number in range(10):
-            assert segment.offset_for_timestamp(0, 1_000 + number) == (number, 1_000 + number)
-        assert segment.offset_for_timestamp(0, 1_010) is None, "the aborted one does not count"
-        assert segment.offset_for_timestamp(0, 1_010, committed=False) == (10, 1_700_000_000_000)
-
-
 def test_unusable_files_raise_clear_errors(world: SimNode, path: Path, tmp_path: Path) -> None:
     active = next(tmp_path / "data" / one for one in segment_paths(world) if path.name not in one)
     with pytest.raises(NotSealed, match=active.name):
@@ -143,10 +118,8 @@ def test_unusable_files_raise_clear_errors(world: SimNode, path: Path, tmp_path:
     with open_sealed(str(alone)) as segment:
         assert (segment.settled, segment.topic) == (None, None)
         assert len(list(segment.batches(0))) == 4
-        for call in (lambda: next(segment.committed(0)), lambda: segment.offset_for_timestamp(0, 0)):
-            with pytest.raises(NotResolved, match="alone"):
-                call()
-        assert segment.offset_for_timestamp(0, 0, committed=False) is not None
+        with pytest.raises(NotResolved, match="alone"):
+            next(segment.committed(0))
 
 
 def test_damage_is_named_with_its_position(path: Path) -> None:

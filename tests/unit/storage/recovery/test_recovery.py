@@ -458,7 +458,7 @@ def test_killed_before_the_trailer_was_flushed() -> None:
 
 
 def test_dropped_parents_leave_offsets_where_they_were() -> None:
-    """After retention deleted the first segments, the footers and the owner's log starts give the offsets."""
+    """After retention deleted the first segments, the footers give the offsets."""
     owner = rolled()
     owner.append(1, b"x", producer_id=6)
     owner.scheduler.run_until_idle()
@@ -466,7 +466,7 @@ def test_dropped_parents_leave_offsets_where_they_were() -> None:
     starts = dict(owner.log.segments[0].end_offsets())
     owner.log.close()
     owner.disk.remove(ONE)
-    log = owner.open(log_start_offsets=starts)
+    log = owner.open()
     assert log.end_offsets() == ends
     for partition, start in starts.items():
         assert log.partition(partition).log_start_offset == start
@@ -490,14 +490,6 @@ def test_idle_partition_keeps_its_end_when_all_its_entries_are_dropped() -> None
     log = owner.open()
     assert log.partition(2).end_offset == log.partition(2).log_start_offset == 2
     assert log.partition(2).high_watermark == 2
-
-
-def test_log_start_beyond_the_end_is_refused() -> None:
-    owner = make(3)
-    owner.log.close()
-    with pytest.raises(CorruptLog, match="its log start is 9"):
-        owner.open(log_start_offsets={0: 9})
-    assert not owner.disk.open_files
 
 
 def test_partitions_that_start_where_a_split_says() -> None:

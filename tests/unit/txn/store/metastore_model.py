@@ -22,7 +22,6 @@ from txn.store import (
     ANY,
     WITHIN_BATCH,
     Change,
-    Check,
     Conflict,
     Delete,
     Event,
@@ -31,7 +30,6 @@ from txn.store import (
     Op,
     Options,
     Put,
-    PutSequential,
     Record,
     Schema,
     Snapshot,
@@ -66,8 +64,8 @@ class _NoNetwork:
 class Model:
     """The contents after every batch."""
 
-    history: list[tuple[Contents, int]] = field(default_factory=lambda: [({}, 1)])
-    """By lsn: the contents and the next sequence number."""
+    history: list[Contents] = field(default_factory=lambda: [{}])
+    """The contents by lsn."""
 
     @property
     def lsn(self) -> int:
@@ -75,33 +73,29 @@ class Model:
 
     @property
     def contents(self) -> Contents:
-        return self.history[-1][0]
+        return self.history[-1]
 
     def apply(self, ops: Sequence[Op]) -> int | tuple[str, int]:
         """Apply a batch. Return its LSN, or the key and actual version of a conflict."""
-        before, sequence = self.history[-1]
+        before = self.history[-1]
         after = dict(before)
         lsn = self.lsn + 1
         touched = set()
         for op in ops:
-            if isinstance(op, PutSequential):
-                key = f"{op.prefix}{sequence:016d}"
-                sequence += 1
-            else:
-                key = op.key
-                actual = after[key][1] if key in after else ABSENT
-                if key in touched and actual != ABSENT:
-                    actual = WITHIN_BATCH
-                if op.expect not in (ANY, actual):
-                    return key, actual
-            if isinstance(op, Put | PutSequential):
+            key = op.key
+            actual = after[key][1] if key in after else ABSENT
+            if key in touched and actual != ABSENT:
+                actual = WITHIN_BATCH
+            if op.expect not in (ANY, actual):
+                return key, actual
+            if isinstance(op, Put):
                 after[key] = (op.value, lsn)
                 touched.add(key)
             elif isinstance(op, Delete):
                 after.pop(key, None)
                 touched.add(key)
-        if after != before or sequence != self.history[-1][1]:
-            self.history.append((after, sequence))
+        if after != before:
+            self.history.append(after)
         return self.lsn
 
     def roll_back(self, lsn: int) -> None:
@@ -261,7 +255,7 @@ KEYS = [f"/i/{n}" for n in range(6)] + [f"/k/{n}" for n in range(6)]
 
 
 def random_ops(rng: random.Random, model: Model) -> list[Op]:
-    """Return a batch on a few keys, sometimes sequential ones, with conditions that usually hold."""
+    """Return a batch on a few keys, sometimes new ones, with conditions that usually hold."""
     ops: list[Op] = []
     for _ in range(rng.choice([1, 1, 2, 3, 5])):
         key = rng.choice(KEYS)
@@ -278,8 +272,7 @@ def random_ops(rng: random.Random, model: Model) -> list[Op]:
                     Put(key, value, expect),
                     Put(key, value, expect),
                     Delete(key, expect),
-                    PutSequential("/q/", value),
-                    Check(key, expect),
+                    Put(f"/q/{model.lsn}", value),
                 ]
             )
         )

@@ -32,9 +32,6 @@ class Node:
     def next_lsn(self) -> int:
         return self.last + 1
 
-    def flush_now(self):
-        """No-op: this proposer never delays proposals."""
-
     def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
         if self.refusal is not None:
             raise self.refusal

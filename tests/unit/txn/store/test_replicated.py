@@ -12,7 +12,6 @@ from txn.store import (
     ABSENT,
     BatchLost,
     Change,
-    Check,
     Conflict,
     Delete,
     Diverged,
@@ -21,31 +20,30 @@ from txn.store import (
     NotLeading,
     OutcomeUnknown,
     Put,
-    PutSequential,
     Record,
     Snapshot,
     StoreFailed,
     TryAgain,
 )
+from txn.store.core.ops import RESERVED
 from txn.store.frames import Image
 
 OK = type(None)
 
 
-def payload(sequence: int, puts: list[Any], deletes: list[str] | None = None) -> bytes:
-    packed: bytes = msgpack.packb([sequence, puts, deletes or []])
+def payload(puts: list[Any], deletes: list[str] | None = None) -> bytes:
+    packed: bytes = msgpack.packb([RESERVED, puts, deletes or []])
     return packed
 
 
 def test_leader_applies_at_once_and_reports_committed_batches_as_durable() -> None:
     node = Node()
     store = node.lead()
-    first = store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 2)])
+    first = store.apply([Put("/a", 1, ABSENT), Put("/q/1", 2)])
     second = store.apply([Put("/a", 2, first.lsn)])
     assert (first.lsn, second.lsn) == (2, 3)
-    assert first.keys == ("/q/0000000000000001",)
     with pytest.raises(Conflict):
-        store.apply([Check("/a", first.lsn)])
+        store.apply([Delete("/a", first.lsn)])
     for lsn in (second.lsn, first.lsn):
         store.when_durable(lsn, node.tell(str(lsn)))
     with pytest.raises(ValueError, match="has not been given"):
@@ -66,20 +64,20 @@ def test_rejected_proposal_leaves_no_trace() -> None:
     before = node.contents()
     node.refusal = TryAgain("not at this moment")
     with pytest.raises(TryAgain):
-        store.apply([Put("/a", 2), PutSequential("/q/", 1)])
+        store.apply([Put("/a", 2), Put("/q/1", 1)])
     node.refusal = None
     assert node.contents() == before
-    assert store.apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000001",)
+    assert store.apply([Put("/a", 2)]).lsn == 3
 
 
 def test_deposed_leader_rolls_back_to_the_committed_state() -> None:
     node = Node()
     store = node.lead()
-    store.apply([Put("/i/a", 1), Put("/i/b", 2), PutSequential("/q/", 0)])
+    store.apply([Put("/i/a", 1), Put("/i/b", 2), Put("/q/1", 0)])
     node.commit(2)
     committed, index = node.contents(), list(node.view.scan_index("at"))
-    store.apply([Delete("/i/a"), Put("/i/b", 3), Put("/i/c", 4), PutSequential("/q/", 1)])
-    store.apply([Put("/i/a", 9), Delete("/i/b"), Delete("/q/0000000000000001")])
+    store.apply([Delete("/i/a"), Put("/i/b", 3), Put("/i/c", 4), Put("/q/1", 1)])
+    store.apply([Put("/i/a", 9), Delete("/i/b"), Delete("/q/1")])
     assert node.contents() != committed
     node.replicated.follow(7)
     assert node.contents() == committed
@@ -87,7 +85,7 @@ def test_deposed_leader_rolls_back_to_the_committed_state() -> None:
     with pytest.raises(NotLeading, match="node 7 leads"):
         store.apply([Put("/a", 1)])
     again = node.lead()
-    assert again.apply([PutSequential("/q/", 2)]).keys == ("/q/0000000000000002",)
+    assert again.lsn == 2
 
 
 def test_waiters_of_a_deposed_leader_get_an_unknown_outcome() -> None:
@@ -116,7 +114,7 @@ def test_lsn_of_an_old_term_is_not_confused_with_a_new_batch() -> None:
     node.commit(2)
     node.replicated.follow(None)
     for entry in (3, 4):
-        node.replicated.committed(entry, payload(1, ["/b", entry]), own=False)
+        node.replicated.committed(entry, payload(["/b", entry]), own=False)
     assert node.view.durable_lsn == 4
     old.when_durable(2, node.tell("committed"))
     old.when_durable(lsn, node.tell("unknown"))
@@ -129,7 +127,7 @@ def test_entry_of_a_new_leader_first_rolls_back_uncommitted_batches() -> None:
     node = Node()
     store = node.lead()
     store.apply([Put("/a", "mine")])
-    node.replicated.committed(2, payload(5, ["/a", "theirs"]), own=False)
+    node.replicated.committed(2, payload(["/a", "theirs"]), own=False)
     assert node.contents() == {"/a": ("theirs", 2)}
 
 
@@ -141,24 +139,24 @@ def test_follower_applies_committed_batches_across_lsn_gaps() -> None:
         node.view.apply([Put("/a", 1)])
     assert refused.value.leader == 3
     node.replicated.passed(1, own=False)
-    node.replicated.committed(2, payload(3, ["/a", 1, "/i/x", 5]), own=False)
+    node.replicated.committed(2, payload(["/a", 1, "/i/x", 5]), own=False)
     node.replicated.passed(5, own=False)
     assert node.told() == []
-    node.replicated.committed(6, payload(3, ["/i/x", 6], ["/a"]), own=False)
+    node.replicated.committed(6, payload(["/i/x", 6], ["/a"]), own=False)
     assert node.told() == [("at 6", OK)]
     assert node.contents() == {"/i/x": (6, 6)}
     assert list(node.view.scan_index("at")) == [((6,), "/i/x")]
-    node.replicated.committed(6, payload(1, ["/no", 1]), own=False)
+    node.replicated.committed(6, payload(["/no", 1]), own=False)
     assert node.contents() == {"/i/x": (6, 6)}, "applied entries are skipped"
 
 
 @pytest.mark.parametrize(
     "bad",
-    [payload(1, [], ["/absent"]), payload(1, ["/a"]), b"\xc1", b"\x01", payload(1, ["/", 1], ["/gone"])],
+    [payload([], ["/absent"]), payload(["/a"]), b"\xc1", b"\x01", payload(["/", 1], ["/gone"])],
 )
 def test_a_batch_that_does_not_fit_is_refused_with_nothing_applied(bad: bytes) -> None:
     node = Node()
-    node.replicated.committed(1, payload(1, ["/i/n", 1]), own=False)
+    node.replicated.committed(1, payload(["/i/n", 1]), own=False)
     before = node.contents()
     with pytest.raises(Diverged):
         node.replicated.committed(2, bad, own=False)
@@ -191,11 +189,11 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
     node = Node()
     calls: list[Event] = []
     node.view.watch(calls.extend, prefix="/a")
-    node.replicated.committed(1, payload(1, ["/a", 1, "/i/x", 1]), own=False)
+    node.replicated.committed(1, payload(["/a", 1, "/i/x", 1]), own=False)
     node.view.when_durable(8, node.tell("8"))
-    image = Image(records={"/a2": Record(7, 9), "/i/y": Record(3, 4)}, lsn=9, next_sequence=4, note=["n"])
+    image = Image(records={"/a2": Record(7, 9), "/i/y": Record(3, 4)}, lsn=9, note=["n"])
     node.replicated.restore(image)
-    node.replicated.committed(10, payload(4, ["/a3", 1], ["/a2"]), own=False)
+    node.replicated.committed(10, payload(["/a3", 1], ["/a2"]), own=False)
     node.replicated.restore(Image(lsn=5))
     assert node.told() == [("8", OK)]
     assert calls[1:] == [
@@ -212,12 +210,12 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
 def test_snapshot_holds_the_committed_state_and_its_position() -> None:
     node = Node()
     store = node.lead()
-    store.apply([Put(f"/{n}", n) for n in range(6)] + [PutSequential("/q/", 0)])
+    store.apply([Put(f"/{n}", n) for n in range(6)] + [Put("/q/1", 0)])
     node.commit(2)
     node.last += 1
     node.replicated.passed(3, own=True)
     expected = node.contents()
-    store.apply([Delete("/0"), Put("/1", "x"), Put("/new", 1), PutSequential("/q/", 1)])
+    store.apply([Delete("/0"), Put("/1", "x"), Put("/new", 1), Put("/q/1", 1)])
     published: list[int] = []
     node.replicated.snapshots.published = published.append
     node.replicated.snapshot(["a note"])
@@ -230,15 +228,14 @@ def test_snapshot_holds_the_committed_state_and_its_position() -> None:
     again = Node(node.disk.crash(1, keep="none"))
     assert again.contents() == expected
     assert (again.replicated.applied_lsn, again.replicated.note) == (3, ["a note"])
-    assert again.lead().apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000002",)
 
 
 def test_failed_snapshot_is_abandoned_and_the_old_one_stays() -> None:
     node = Node()
-    node.replicated.committed(1, payload(1, ["/a", 1]), own=False)
+    node.replicated.committed(1, payload(["/a", 1]), own=False)
     node.replicated.snapshot([1])
     node.scheduler.run_until_idle()
-    node.replicated.committed(2, payload(1, ["/a", 2]), own=False)
+    node.replicated.committed(2, payload(["/a", 2]), own=False)
     for kind in ("create", "write", "flush", "rename"):
         node.disk.fail(kind, "snapshot")
         node.replicated.snapshot([2])
@@ -246,7 +243,7 @@ def test_failed_snapshot_is_abandoned_and_the_old_one_stays() -> None:
         assert node.replicated.snapshots.last_error is not None, kind
         assert Node(node.disk.kill()).contents() == {"/a": (1, 1)}
         node = Node(node.disk.kill())
-        node.replicated.committed(2, payload(1, ["/a", 2]), own=False)
+        node.replicated.committed(2, payload(["/a", 2]), own=False)
 
 
 def test_node_failure_fails_its_stores() -> None:

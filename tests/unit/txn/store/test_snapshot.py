@@ -16,7 +16,6 @@ from txn.store import (
     IndexSpec,
     Options,
     Put,
-    PutSequential,
     Schema,
     UnknownFormat,
     frames,
@@ -43,15 +42,15 @@ def step(node: Leader) -> None:
     node.scheduler.run_iteration() or node.scheduler.advance(0.5)
 
 
-def test_counters_survive_in_an_empty_snapshot() -> None:
+def test_lsn_survives_in_an_empty_snapshot() -> None:
     node = Leader()
     for _ in range(30):
-        (key,) = node.apply(PutSequential("/q/", "x" * 100)).keys
-        node.apply(Delete(key))
+        node.apply(Put("/q", "x" * 100))
+        node.apply(Delete("/q"))
     node.snapshot()
     node = node.reopened()
     assert (len(node.store), node.store.lsn) == (0, 60)
-    assert node.apply(PutSequential("/q/", 1)) == Applied(61, ("/q/0000000000000031",))
+    assert node.apply(Put("/q/1", 1)) == Applied(61)
 
 
 def test_one_iteration_writes_a_bounded_number_of_records() -> None:

@@ -1,4 +1,4 @@
-"""Batches against the state in memory: all or nothing, conditions, versions, sequential keys, scans."""
+"""Batches against the state in memory: all or nothing, conditions, versions, scans."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from txn.store.core.errors import Conflict, InvalidOperation, LimitExceeded
-from txn.store.core.ops import ABSENT, WITHIN_BATCH, Check, Delete, Op, Put, PutSequential, Record
+from txn.store.core.ops import ABSENT, WITHIN_BATCH, Delete, Op, Put, Record
 from txn.store.core.schema import IndexSpec, Schema
 from txn.store.core.state import Batch, State
 
@@ -59,22 +59,19 @@ def test_a_deleted_key_comes_back_with_a_version_it_never_had() -> None:
         (Delete("/a", ABSENT), 1),
         (Delete("/a", 7), 1),
         (Delete("/new", 1), ABSENT),
-        (Check("/a", ABSENT), 1),
-        (Check("/new", 1), ABSENT),
     ],
 )
 def test_failed_condition_changes_nothing(op: Op, actual: int) -> None:
     state = make(a=1)
     with pytest.raises(Conflict) as caught:
-        state.plan([Put("/b", 1), PutSequential("/q/", 1), op])
+        state.plan([Put("/b", 1), op])
     assert (caught.value.key, caught.value.actual) == (op.key, actual)
     assert contents(state) == {"/a": Record(1, 1)}
-    assert apply(state, PutSequential("/q/", 1)).assigned == ("/q/0000000000000001",)
 
 
 def test_conditions_that_hold() -> None:
     state = make(a=1, b=2, c=3)
-    apply(state, Put("/a", 9, 1), Delete("/b", 1), Check("/c", 1), Check("/d", ABSENT), Put("/d", 4, ABSENT))
+    apply(state, Put("/a", 9, 1), Delete("/b", 1), Delete("/d", ABSENT), Put("/d", 4, ABSENT))
     assert contents(state) == {"/a": Record(9, 2), "/c": Record(3, 1), "/d": Record(4, 2)}
 
 
@@ -110,50 +107,13 @@ class TestOneKeySeveralTimes:
     def test_version_that_the_batch_will_write_cannot_be_expected(self) -> None:
         state = make(a=1)
         with pytest.raises(Conflict):
-            state.plan([Put("/a", 2), Check("/a", 2)])
+            state.plan([Put("/a", 2), Delete("/a", 2)])
 
     def test_a_delete_is_seen(self) -> None:
         state = make(a=1)
-        apply(state, Delete("/a", 1), Check("/a", ABSENT), Delete("/a", ABSENT))
+        apply(state, Delete("/a", 1), Delete("/a", ABSENT))
         with pytest.raises(Conflict):
-            make(a=1).plan([Delete("/a"), Check("/a", 1)])
-
-
-class TestSequentialKeys:
-    def test_sequential_keys_sort_in_numeric_order(self) -> None:
-        state = make()
-        keys = [apply(state, PutSequential("/q/", n)).assigned[0] for n in range(120)]
-        assert keys == sorted(keys)
-        assert [record.value for _, record in state.scan("/q/", None, None)] == list(range(120))
-
-    def test_several_in_one_batch(self) -> None:
-        state = make()
-        batch = apply(state, PutSequential("/q/", 1), PutSequential("/p/", 2), PutSequential("/q/", 3))
-        assert batch.assigned == ("/q/0000000000000001", "/p/0000000000000002", "/q/0000000000000003")
-
-    def test_sequence_number_is_not_reused_after_a_delete(self) -> None:
-        state = make()
-        (first,) = apply(state, PutSequential("/q/", 1)).assigned
-        apply(state, Delete(first))
-        (second,) = apply(state, PutSequential("/q/", 1)).assigned
-        assert second > first
-
-    def test_a_record_under_the_same_name_is_not_overwritten(self) -> None:
-        state = make()
-        apply(state, Put("/q/0000000000000001", "mine"))
-        batch = apply(state, Put("/q/0000000000000002", "mine too"), PutSequential("/q/", 1))
-        assert batch.assigned == ("/q/0000000000000003",)
-
-    def test_later_operations_see_the_new_key(self) -> None:
-        state = make()
-        with pytest.raises(Conflict):
-            state.plan([PutSequential("/q/", 1), Put("/q/0000000000000001", 2, ABSENT)])
-
-    def test_exhausted_sequence_numbers_raise(self) -> None:
-        state = State(SCHEMA, max_key_bytes=100, next_sequence=10**16 - 1)
-        assert apply(state, PutSequential("/q/", 1)).assigned == ("/q/9999999999999999",)
-        with pytest.raises(LimitExceeded):
-            state.plan([PutSequential("/q/", 1)])
+            make(a=1).plan([Delete("/a"), Delete("/a", 1)])
 
 
 class TestWhatAKeyMayBe:
@@ -172,14 +132,6 @@ class TestWhatAKeyMayBe:
     def test_too_long(self, key: str) -> None:
         with pytest.raises(LimitExceeded):
             make().plan([Put(key, 1)])
-
-    def test_a_sequential_key_too_long(self) -> None:
-        with pytest.raises(LimitExceeded):
-            make().plan([PutSequential("k" * 90, 1)])
-
-    def test_a_sequential_prefix_that_is_no_string(self) -> None:
-        with pytest.raises(InvalidOperation):
-            make().plan([PutSequential(5, 1)])  # type: ignore[arg-type]
 
     def test_unknown_operation_is_refused(self) -> None:
         with pytest.raises(InvalidOperation):

@@ -16,7 +16,6 @@ from storage.io.real_disk import RealDisk
 from tests.unit.txn.store.node import Leader
 from txn.store import (
     ABSENT,
-    Check,
     Conflict,
     Delete,
     IndexSpec,
@@ -26,7 +25,6 @@ from txn.store import (
     Op,
     Options,
     Put,
-    PutSequential,
     Replicated,
     Schema,
 )
@@ -44,8 +42,8 @@ def fresh() -> MetaStore:
 
 def test_get_scan_count_and_index() -> None:
     store = fresh()
-    applied = store.apply([Put("/i/b", 2), Put("/i/a", 9), PutSequential("/q/", "s")])
-    assert applied == Applied(1, ("/q/0000000000000001",))
+    applied = store.apply([Put("/i/b", 2), Put("/i/a", 9), Put("/q/1", "s")])
+    assert applied == Applied(1)
     assert store.get("/i/a") == (9, 1)
     assert store.get("/none") is None
     assert list(store.scan("/i/", after="/i/a", limit=5)) == [("/i/b", (2, 1))]
@@ -133,9 +131,7 @@ class TestLimits:
         ("ops", "what"),
         [
             ([Put("/" + "k" * 64, 1)], "64 bytes"),
-            ([PutSequential("/" + "k" * 50, 1)], "64 bytes"),
             ([Put("/v", "x" * 1000)], "/v: a value of 1003 bytes, the limit is 1000"),
-            ([PutSequential("/q/", b"x" * 1000)], "/q/0000000000000001: a value of 1003 bytes"),
             ([Put(f"/{n}", "x" * 900) for n in range(4)], "the limit is 3000"),
         ],
     )
@@ -144,7 +140,7 @@ class TestLimits:
         with pytest.raises(LimitExceeded, match=what):
             store.apply([Put("/i/first", 1), *ops])
         assert (store.lsn, len(store), list(store.scan_index("n"))) == (0, 0, [])
-        assert store.apply([PutSequential("/q/", 1)]) == Applied(1, ("/q/0000000000000001",))
+        assert store.apply([Put("/q/1", 1)]) == Applied(1)
 
     def test_up_to_the_limit(self) -> None:
         store = fresh()
@@ -178,7 +174,7 @@ def test_a_batch_that_fails_leaves_no_trace_anywhere() -> None:
     store.watch(events.extend, prefix="")
     changes = len(node.log)
     batches: list[list[Op]] = [
-        [Put("/i/b", 2), Check("/i/a", ABSENT)],
+        [Put("/i/b", 2), Delete("/i/a", ABSENT)],
         [Delete("/i/a"), Put("/i/c", object())],
         [Put("/i/a", 5), Put("", 1)],
     ]
@@ -199,37 +195,23 @@ def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
     node.commit(node.last)
     node.scheduler.run_until_idle()
     changes = len(node.log)
-    for ops in ([], [Check("/a", 1)], [Delete("/none")], [Put("/b", 1), Delete("/b")]):
-        assert store.apply(ops) == Applied(1, ())
+    for ops in ([], [Delete("/none")], [Put("/b", 1), Delete("/b")]):
+        assert store.apply(ops) == Applied(1)
     node.commit(node.last)
     node.scheduler.run_until_idle()
     assert len(node.log) == changes
 
 
-def test_sequence_number_is_consumed_even_if_the_batch_deletes_its_key() -> None:
+def test_versions_continue_after_a_restart() -> None:
     node = Leader(None, OPTIONS, SCHEMA)
     store = node.store
-    applied = store.apply([PutSequential("/q/", 1), Delete("/q/0000000000000001")])
-    assert applied == Applied(1, ("/q/0000000000000001",))
-    assert len(store) == 0
-    node.commit(node.last)
-    node.snapshot()
-    store = node.reopened().store
-    assert store.apply([PutSequential("/q/", 1)]).keys == ("/q/0000000000000002",)
-
-
-def test_versions_and_sequence_numbers_continue_after_a_restart() -> None:
-    node = Leader(None, OPTIONS, SCHEMA)
-    store = node.store
-    store.apply([Put("/a", 1), PutSequential("/q/", 1)])
-    store.apply([Delete("/a"), Delete("/q/0000000000000001")])
+    store.apply([Put("/a", 1), Put("/q/1", 1)])
+    store.apply([Delete("/a"), Delete("/q/1")])
     node.commit(node.last)
     node.snapshot()
     store = node.reopened().store
     assert store.lsn == 2
-    assert store.apply([Put("/a", 1, ABSENT), PutSequential("/q/", 1)]) == Applied(
-        3, ("/q/0000000000000002",)
-    )
+    assert store.apply([Put("/a", 1, ABSENT), Put("/q/1", 1)]) == Applied(3)
     assert store.get("/a") == (1, 3)
 
 

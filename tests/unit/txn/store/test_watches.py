@@ -13,7 +13,6 @@ from txn.store import (
     Entry,
     Event,
     Put,
-    PutSequential,
     Record,
     Snapshot,
     Watch,
@@ -67,12 +66,12 @@ def test_watch_on_a_prefix(world: World) -> None:
     world.apply(Put("/p/b", 2), Put("/p/a", 1), Put("/q", 9))
     world.watch(prefix="/p/")
     world.apply(Put("/p/c", 3), Put("/q", 8))
-    world.apply(PutSequential("/p/n/", 4), Put("/p", 0), Delete("/p/a"), Delete("/p/none"))
+    world.apply(Put("/p/n/1", 4), Put("/p", 0), Delete("/p/a"), Delete("/p/none"))
     assert world.told() == [
         [
             Snapshot(1, (Entry("/p/a", Record(1, 1)), Entry("/p/b", Record(2, 1)))),
             Change(2, "/p/c", None, Record(3, 2)),
-            Change(3, "/p/n/0000000000000001", None, Record(4, 3)),
+            Change(3, "/p/n/1", None, Record(4, 3)),
             Change(3, "/p/a", Record(1, 1), None),
         ]
     ]

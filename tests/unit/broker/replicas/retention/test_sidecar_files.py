@@ -150,7 +150,6 @@ def test_deleted_records_are_not_called_committed() -> None:
     world.scheduler.advance(3_000)
     with SealedSegment(world.disk, sealed_paths(world)[0]) as segment:
         assert committed_values(segment, 0) == [b"0-yes"] * 2, "the outcomes of deleted records are dropped"
-        assert segment.offset_for_timestamp(0, 0) is not None
     assert_files_say_what_consumers_see(world)
 
 
