@@ -60,6 +60,7 @@ from broker.replicas.raft.raft_log import LogLimits
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
+from broker.replicas.retention import log_starts
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.retention.tiering import ClusterEngine
@@ -588,8 +589,12 @@ class ClusterNode:
 
     def _on_advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
         if self.node.controller is not None:
-            self.node.controller.record_log_starts(
-                message.topic, message.topic_id, message.offsets, local_only=message.local_only
+            log_starts.record(
+                self.node.controller.store,
+                message.topic,
+                message.topic_id,
+                message.offsets,
+                local_only=message.local_only,
             )
 
     def _controller_store(self) -> MetaStore | None:

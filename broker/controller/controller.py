@@ -7,7 +7,7 @@ It manages topics, settings, placement and producer ids. Its work runs on a sche
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
@@ -28,7 +28,6 @@ from broker.metadata.placement import NodeView
 from broker.peers.shards import ProducerIdBlock
 from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.retention import log_starts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
@@ -74,9 +73,7 @@ class Controller:
         self.term = term
         self.cluster = view
         self.tiering = tiering
-        self.topics = self.changes = ControllerTopics(
-            store, scheduler, topics, view, self.node_views, new_uuid
-        )
+        self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid)
         self._members = members
         self._peer_address = peer_address
         record = store.get(keys.NODE)
@@ -104,13 +101,13 @@ class Controller:
             topics,
             scheduler,
             led=view.leader_status,
-            new_group=self.changes.new_group,
+            new_group=self.topics.new_group,
             leaders=leaders,
             merging=merging,
             max_ranges=settings.current.limits.ranges_per_topic,
         )
         shard_ranges = ShardRanges(
-            store, scheduler, topics, view, self.registry, self.layouts, self.changes.new_group
+            store, scheduler, topics, view, self.registry, self.layouts, self.topics.new_group
         )
         if not topics.shard_groups:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
@@ -150,12 +147,6 @@ class Controller:
     def is_active_leader(self) -> bool:
         """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
         return self.store.takes()
-
-    def record_log_starts(
-        self, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
-    ) -> None:
-        """Record the log starts that a range leader requests."""
-        log_starts.record(self.store, name, topic_id, offsets, local_only=local_only)
 
     def reserve_producer_ids(self, respond: Respond[ProducerIdBlock]) -> None:
         """Serve `ProducerIdsRequest`, once the reservation is committed."""

@@ -1,4 +1,4 @@
-"""Persists consumer group records in the metadata store.
+"""Persists consumer group records in the store of their coordinator shard.
 
 Each change to a group is one atomic batch, and changes become durable in the order they were made.
 """

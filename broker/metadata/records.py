@@ -65,7 +65,7 @@ class RangeRecord:
     def value(self) -> dict[str, Any]:
         value = {key: _plain(one) for key, one in asdict(self).items()}
         if not self.start_offsets:
-            del value["start_offsets"]  # Nodes of earlier releases refuse unknown fields.
+            del value["start_offsets"]  # Only the ranges of restored topics have them.
         return value
 
     def ordered(self, nodes: Collection[int]) -> tuple[int, ...]:

@@ -43,7 +43,7 @@ class Checkpoint(NamedTuple):
     producers: list[Any]
     """[partition, states] pairs, as `ProducerStates.restore` takes them."""
     numbering: Numbering | None = None
-    """Set for a replicated range. All checkpointed entries were committed."""
+    """All checkpointed entries were committed."""
     transactions: Transactions | None = None
 
 

@@ -36,7 +36,7 @@ def ancestor_ids(disk: Disk, folder: str) -> set[int]:
 
 
 def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
-    """Return a segment header if the directory holds a replicated range, preferring an own segment to an ancestor."""
+    """Return a segment header if the directory holds a replica, preferring an own segment to an ancestor."""
     before = ancestor_ids(disk, folder)
     found: HeaderBlock | None = None
     for name in disk.list(folder):

@@ -1,4 +1,4 @@
-"""The payloads of a replicated range's Raft entries. See docs/raft.md, "The range log as a Raft log".
+"""The payloads of a range's Raft entries. See docs/raft.md, "The range log as a Raft log".
 
     batch    1 u8 | partition u32 | txn_seq u64 | the record batch, with its offsets and leader epoch set
     roll     2 u8 | child segment id u64 | creation time in ms u64

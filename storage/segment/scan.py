@@ -50,7 +50,7 @@ class ScannedEntry(NamedTuple):
 
 
 class ControlEntry(NamedTuple):
-    """A control entry of a replicated range. `size` is its body's size, without the entry header."""
+    """A control entry. `size` is its body's size, without the entry header."""
 
     position: int
     flag: int

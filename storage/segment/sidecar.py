@@ -1,6 +1,6 @@
 """The sidecar file with a sealed segment's transaction outcomes: `<segment>[.<generation>].settled`.
 
-Together with its sidecar, a sealed segment can be read without the metadata store. A sidecar is written only when
+Together with its sidecar, a sealed segment can be read without a broker. A sidecar is written only when
 all outcomes in the segment are final, so it never changes. It is flushed before it is renamed, is protected by
 CRCs, and is tied to one segment file by that file's salt. A lost sidecar is written again.
 

@@ -1,7 +1,7 @@
 """Open transactions: how they begin, time out and are aborted by an administrator.
 
 A transaction past its deadline is aborted and its producer fenced (T9). Deadlines come from an index of the
-metadata store. A request that arrives while its transactional id is busy waits (T6).
+shard's store. A request that arrives while its transactional id is busy waits (T6).
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from wire.errors import ErrorCode, KafkaError
 def handle(node: Controller, call: Call, request: messages.Request) -> None:
     view = node.cluster
     if isinstance(request, messages.Status):
-        _answer(call, _status(node, view, call))
+        call.answer_private(_status(node, view, call))
         return
     if not view.has_peers:
         why = f"this is a single broker; restart it with --peers {view.node_id}@HOST:PORT to let other nodes join"
@@ -67,14 +67,14 @@ def _change(
     planned = replace(changed, state=NodeState.UP.value) if event == "add" else changed
     plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: planned}))
     if request.dry_run or changed is before:
-        _answer(call, messages.Response(plan=plan))
+        call.answer_private(messages.Response(plan=plan))
         return
     lsn = registry.change(request.node, event, **changes)
     assert lsn is not None
 
     def durable(error: Exception | None) -> None:
         if error is None:
-            _answer(call, messages.Response(plan=plan, changed=True))
+            call.answer_private(messages.Response(plan=plan, changed=True))
         else:
             _refuse(call, KafkaError(ErrorCode.kafka_storage_error, str(error)))
 
@@ -178,8 +178,7 @@ def _redirect(call: Call, view: RangesView) -> None:
         for one in on_listener(view.brokers(), call.caller.listener)
         if one.id == view.controller() != NO_NODE
     ]
-    _answer(
-        call,
+    call.answer_private(
         messages.Response(
             error=int(ErrorCode.not_controller),
             message="another node is the controller" if there else "the cluster has no controller",
@@ -189,8 +188,4 @@ def _redirect(call: Call, view: RangesView) -> None:
 
 
 def _refuse(call: Call, error: KafkaError) -> None:
-    _answer(call, messages.Response(error=int(error.code), message=error.message))
-
-
-def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_private(response)
+    call.answer_private(messages.Response(error=int(error.code), message=error.message))

@@ -47,7 +47,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
             topic = node.topics.get(name)
             if topic is None:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {name!r} does not exist")
-            node.changes.check_growth(topic, wanted.count)
+            node.topics.check_growth(topic, wanted.count)
             assignment = _assignment(node, topic, wanted)
         except KafkaError as refused:
             report(name, refused)
@@ -55,7 +55,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
         if request.validate_only:
             report(name, None)
         else:
-            node.changes.grow(topic, wanted.count, partial(report, name), assignment)
+            node.topics.grow(topic, wanted.count, partial(report, name), assignment)
             yield CREATE_TOPIC_COST_US + 10 * wanted.count
     arrived()
 

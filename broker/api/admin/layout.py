@@ -25,7 +25,7 @@ def handle(node: Controller, call: Call, request: messages.Request) -> None:
             response = messages.Response(error=int(result.code), message=result.message)
         else:
             response = messages.Response(ranges=result.ranges, changed=result.changed)
-        _answer(call, response)
+        call.answer_private(response)
 
     topic = node.topics.get(request.topic)
     if topic is None:
@@ -41,13 +41,12 @@ def handle(node: Controller, call: Call, request: messages.Request) -> None:
         case messages.Replicate():
             _replicate(node, call, topic, request.factor)
         case messages.Describe():
-            _answer(call, _describe(node, topic))
+            call.answer_private(_describe(node, topic))
 
 
 def _replicate(node: Controller, call: Call, topic: ReplicatedTopic, factor: int) -> None:
     def done(error: KafkaError | None) -> None:
-        _answer(
-            call,
+        call.answer_private(
             messages.Response(error=int(error.code), message=error.message) if error else messages.Response(),
         )
 
@@ -142,7 +141,3 @@ def _segment(segment: Segment, open_transactions: int) -> messages.Segment:
         records=0,
         open=open_transactions,
     )
-
-
-def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_private(response)

@@ -18,10 +18,9 @@ from wire.errors import ErrorCode, KafkaError
 def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Steps[None]:
     def reply(result: GroupOutcome | KafkaError) -> None:
         if isinstance(result, KafkaError):
-            _answer(call, messages.Response(error=int(result.code), message=result.message))
+            call.answer_private(messages.Response(error=int(result.code), message=result.message))
             return
-        _answer(
-            call,
+        call.answer_private(
             messages.Response(
                 batch=result.batch,
                 attempt=result.attempt,
@@ -70,7 +69,7 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
 
 def refuse(call: Call, request: messages.Request, code: ErrorCode) -> None:
     message = f"this node cannot coordinate sink {request.sink!r} at the moment"
-    _answer(call, messages.Response(error=int(code), message=message))
+    call.answer_private(messages.Response(error=int(code), message=message))
 
 
 def _belongs_to(sink: str, member: messages.Member) -> bool:
@@ -113,10 +112,9 @@ def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
         if group.sink == sink
     )
     if last is None:
-        _answer(call, messages.Response(undecided=undecided))
+        call.answer_private(messages.Response(undecided=undecided))
     else:
-        _answer(
-            call,
+        call.answer_private(
             messages.Response(
                 batch=last.batch,
                 attempt=last.attempt,
@@ -126,7 +124,3 @@ def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
                 fingerprint=last.fingerprint,
             ),
         )
-
-
-def _answer(call: Call, response: messages.Response) -> None:
-    call.answer_private(response)

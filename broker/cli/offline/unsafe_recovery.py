@@ -395,7 +395,7 @@ class Recovery:
         return batches
 
 
-_UNKNOWN: Final = Replica(0, 0, 0, 0, Membership(frozenset({0})), {}, False, {})
+_UNKNOWN: Final = Replica(0, 0, 0, Membership(frozenset({0})), {}, False, {})
 """A placeholder for a replica whose snapshot installation is unfinished."""
 
 

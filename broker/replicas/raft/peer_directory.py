@@ -93,7 +93,7 @@ class PeerDirectory:
         self._recorded = recorded
         self._members = members
         self._announcements = announcements
-        self._heartbeats: dict[int, tuple[Broker, int, bool]] = {}
+        self._heartbeats: dict[int, tuple[Broker, int]] = {}
         """By node: its client address, the time of its last heartbeat, and whether it led the metadata group."""
         self._leaders_digests: dict[int, int | None] = {}
         self._empty: dict[int, int] = {}
@@ -150,7 +150,7 @@ class PeerDirectory:
         else:
             self.disk_full.discard(node)
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
-        self._heartbeats[node] = (broker, self._scheduler.monotonic_ms(), heartbeat.leads_metadata)
+        self._heartbeats[node] = (broker, self._scheduler.monotonic_ms())
         self._leaders_digests[node] = heartbeat.leaders_digest
         self._empty.pop(node, None)
         # The indexes of a fenced node belong to another history.
@@ -167,9 +167,7 @@ class PeerDirectory:
     def recently_seen(self, within_ms: int = SILENT_MS) -> dict[int, Broker]:
         """Return the nodes with a heartbeat in the last `within_ms`, whether or not they are members."""
         since_ms = self._scheduler.monotonic_ms() - within_ms
-        return {
-            node: broker for node, (broker, seen_ms, _) in self._heartbeats.items() if seen_ms >= since_ms
-        }
+        return {node: broker for node, (broker, seen_ms) in self._heartbeats.items() if seen_ms >= since_ms}
 
     def broker(self, node: int) -> Broker | None:
         """Return the node's client address from its last heartbeat, however old."""

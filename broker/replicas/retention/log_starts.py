@@ -230,15 +230,15 @@ class LogStarts:
 
 def record(
     store: MetaStore, name: str, topic_id: bytes, offsets: Mapping[int, int], *, local_only: bool = False
-) -> Mapping[int, int] | None:
-    """Record requested log starts at the controller. Return the topic's new log starts, or None if nothing changed.
+) -> None:
+    """Record requested log starts at the controller.
 
     Offsets that are not higher than the recorded ones are ignored. If the write fails, the leader sends its request
     again.
     """
     topic = store.get(keys.topic(name))
     if topic is None or topic.value["id"] != topic_id:
-        return None
+        return
     known = store.get(keys.log_starts(name))
     before: dict[int, int] = dict(known.value) if known is not None else {}
     starts = dict(before)
@@ -253,10 +253,8 @@ def record(
     if starts != before:
         ops.append(Put(keys.log_starts(name), starts))
     if not ops:
-        return None
+        return
     try:
         store.apply(ops)
     except (KafkaError, StoreFailed) as error:
         log.info("cannot record the log starts of %s now: %s", name, error)
-        return None
-    return starts

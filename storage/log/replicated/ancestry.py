@@ -1,4 +1,4 @@
-"""The ancestors of a replicated range: the sealed segments that it inherited in a split or merge.
+"""The ancestors of a range: the sealed segments that it inherited in a split or merge.
 
 Such a range starts its own Raft log at entry 1. Its directory also holds hard links to the segments of its parents
 and their ancestors. The `ancestors` file lists those in read order, each with the partitions that apply to this

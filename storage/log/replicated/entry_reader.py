@@ -1,4 +1,4 @@
-"""Reads a replicated range's entries by Raft index, to send them to followers.
+"""Reads a range's entries by Raft index, to send them to followers.
 
 All CRCs are verified, so damage on one disk is not replicated. See docs/raft.md, "The range log as a Raft log".
 """

@@ -1,4 +1,4 @@
-"""Remembers which append positions of a replicated range were rolled back.
+"""Remembers which append positions of a range were rolled back.
 
 A rolled-back position is never reported as committed, however far the log advances. Memory is bounded: positions
 older than the remembered intervals are all treated as lost, which is the safe answer.

@@ -1,4 +1,4 @@
-"""Undo records for the uncommitted entries of a replicated range.
+"""Undo records for the uncommitted entries of a range.
 
 Calling `roll_back` from the newest entry backwards restores offsets, indexes, leader epochs and producer state
 exactly. Calling `commit` on the oldest drops its undo state, advances the high watermark and updates the range's

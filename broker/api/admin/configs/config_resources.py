@@ -56,7 +56,7 @@ class _TopicResource:
         self._topic = topic
 
     def stored(self) -> dict[str, str]:
-        return self._node.changes.stored_config(self._topic)
+        return self._node.topics.stored_config(self._topic)
 
     def list_default(self, name: str) -> str:
         setting = topic_settings.find(name)
@@ -70,7 +70,7 @@ class _TopicResource:
         return checked
 
     def replace(self, values: dict[str, str], done: Done) -> None:
-        self._node.changes.configure(self._topic, values, done)
+        self._node.topics.configure(self._topic, values, done)
 
 
 class _BrokerResource:

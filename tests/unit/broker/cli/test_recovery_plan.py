@@ -19,7 +19,7 @@ def record(first, last, **more):
 
 
 def replica(ends):
-    return Replica(9, 3, 4, 3, ALL, ends, False, {})
+    return Replica(9, 3, 3, ALL, ends, False, {})
 
 
 def planned(records, replicas, *, coming=(), replace_lost=False):

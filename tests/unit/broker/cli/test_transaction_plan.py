@@ -28,7 +28,7 @@ def header(state="COMMITTED", groups=(16, 17), member=None, **more):
 
 
 def log(unresolved=(), traces=(), *, has_ended=False, **tail):
-    replica = Replica(9, 3, 4, 3, Membership(frozenset({0})), {}, has_ended, dict(unresolved))
+    replica = Replica(9, 3, 3, Membership(frozenset({0})), {}, has_ended, dict(unresolved))
     return replica, Tail(dict(traces), **tail)
 
 

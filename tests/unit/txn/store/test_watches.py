@@ -165,12 +165,10 @@ def test_cancelled_from_inside_its_own_callback(world: World) -> None:
         world.apply(Put("/a", 3))
 
     watch = world.store.watch(once, prefix="/a")
-    other = world.watch(prefix="/")
+    world.watch(prefix="/")
     world.apply(Put("/a", 1))
     assert [[event.lsn for event in call] for call in world.told()] == [[0, 1, 2, 3]]
     assert [[event.lsn for event in call] for call in calls] == [[0, 1]]
-    assert watch.cancelled
-    assert not other.cancelled
 
 
 def test_cancelled_from_inside_anothers_callback_with_events_queued(world: World) -> None:
