@@ -151,7 +151,8 @@ class Transaction:
         """Add partitions that the transaction does not have yet."""
         self.partitions |= added
         # A new list, because the store's last record still refers to the old one.
-        self._listed = sorted([*self._listed, *map(list, added)])
+        listed: list[Any] = [*self._listed, *map(list, added)]
+        self._listed = sorted(listed)
 
     def forget_topic(self, name: str) -> None:
         self.partitions -= {at for at in self.partitions if at[0] == name}
