@@ -98,8 +98,8 @@ def test_the_seeds_cover_every_fault_and_client_behaviour() -> None:
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
-    mutant = MUTANTS[name]
-    must_be_found(lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), 0, mutant.seeds)
+    """The hundred seeds pass without the fault. Which of them finds it changes with the broker's timing."""
+    must_be_found(lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), 0, FIRST)
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -4,20 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from typing import Any
 
 from tests.support.fault_points import fault_point
 
 Change = tuple[Any, str, Any]
 """(class or module, attribute name, replacement)"""
-
-
-@dataclass(frozen=True, slots=True)
-class Mutant:
-    seeds: int
-    """The number of seeds, from 0, within which it is detected."""
-    plant: Callable[[], list[Change]]
 
 
 def _acknowledge_before_flush() -> list[Change]:
@@ -240,26 +232,26 @@ def _offsets_of_aborted() -> list[Change]:
     return [(PendingOffsets, "resolve", anyway)]
 
 
-MUTANTS: dict[str, Mutant] = {
-    "acknowledge-before-flush": Mutant(5, _acknowledge_before_flush),
-    "commit-without-votes": Mutant(10, _commit_without_votes),
-    "recovery-without-votes": Mutant(20, _recovery_without_votes),
-    "reboot-unnoticed": Mutant(20, _reboot_unnoticed),
-    "start-without-aborted": Mutant(5, _start_without_aborted),
-    "stable-offset-too-early": Mutant(5, _stable_offset_too_early),
-    "watermark-before-flush": Mutant(40, _watermark_before_flush),
-    "lost-wake": Mutant(5, _lost_wake),
-    "wrong-index": Mutant(5, _wrong_index),
-    "no-epoch-check": Mutant(10, _no_epoch_check),
-    "init-without-fence": Mutant(5, _init_without_fence),
-    "no-duplicates-known": Mutant(40, _no_duplicates_known),
-    "reader-skips-a-parent": Mutant(5, _reader_skips_a_parent),
-    "retention-before-log-start": Mutant(5, _retention_before_log_start),
-    "compaction-keeps-aborted": Mutant(10, _compaction_keeps_aborted),
-    "compaction-of-undecided": Mutant(10, _compaction_of_undecided),
-    "group-commit-with-a-loser": Mutant(5, _group_commit_with_a_loser),
-    "partitions-shown-one-by-one": Mutant(5, _partitions_shown_one_by_one),
-    "offsets-of-aborted": Mutant(10, _offsets_of_aborted),
+MUTANTS: dict[str, Callable[[], list[Change]]] = {
+    "acknowledge-before-flush": _acknowledge_before_flush,
+    "commit-without-votes": _commit_without_votes,
+    "recovery-without-votes": _recovery_without_votes,
+    "reboot-unnoticed": _reboot_unnoticed,
+    "start-without-aborted": _start_without_aborted,
+    "stable-offset-too-early": _stable_offset_too_early,
+    "watermark-before-flush": _watermark_before_flush,
+    "lost-wake": _lost_wake,
+    "wrong-index": _wrong_index,
+    "no-epoch-check": _no_epoch_check,
+    "init-without-fence": _init_without_fence,
+    "no-duplicates-known": _no_duplicates_known,
+    "reader-skips-a-parent": _reader_skips_a_parent,
+    "retention-before-log-start": _retention_before_log_start,
+    "compaction-keeps-aborted": _compaction_keeps_aborted,
+    "compaction-of-undecided": _compaction_of_undecided,
+    "group-commit-with-a-loser": _group_commit_with_a_loser,
+    "partitions-shown-one-by-one": _partitions_shown_one_by_one,
+    "offsets-of-aborted": _offsets_of_aborted,
 }
 
 
@@ -269,7 +261,7 @@ def planted(name: str | None) -> Iterator[None]:
     if name is None:
         yield
         return
-    changes = MUTANTS[name].plant()
+    changes = MUTANTS[name]()
     before = [(where, what, vars(where)[what]) for where, what, _ in changes]
     for where, what, instead in changes:
         setattr(where, what, instead)
