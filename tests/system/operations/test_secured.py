@@ -140,13 +140,14 @@ def test_metrics_name_only_what_the_caller_may_describe(nodes: list[Node]) -> No
     nodes[0].add_user("scraper", "describe cluster", "describe topic m-seen", "describe group m-seen")
     offsets = [{"name": name, "partitions": [{"partition_index": 0}]} for name in names]
 
-    def commit(group: str) -> bool:
-        with contextlib.suppress(OSError), nodes[0].connect() as connection:
+    def commit(node: Node, group: str) -> bool:
+        with contextlib.suppress(OSError), node.connect() as connection:
             response = connection.call(ApiKey.OFFSET_COMMIT, 8, group_id=group, topics=offsets)
             return not any(one.partitions[0].error_code for one in response.topics)
         return False
 
-    until(lambda: all(map(commit, names)), "the commits")
+    # Only a group's coordinator accepts its offsets.
+    until(lambda: all(any(commit(node, group) for node in nodes) for group in names), "the commits")
 
     def scrape(authorization: str) -> str:
         return "".join(str(node.http("/metrics", authorization)[1]) for node in nodes)
