@@ -51,7 +51,8 @@ class AtRandomMoments:
     def _step(self):
         if not self.is_over:
             self._next()
-            self.act()
+            if not self.cluster.is_calm:
+                self.act()
 
     def end(self):
         self.is_over = True

@@ -6,6 +6,7 @@ from collections import Counter
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import AbsentRange
+from broker.replicas.view import REORDER_GRACE_MS
 from tests.simulation.cluster.harness.sim_ranges import WAIT_MS, SimRanges, headers_and_values
 from tests.support.sim.node import batch
 from tests.support.sim.routing import coordinator_key, shard_settings
@@ -29,6 +30,7 @@ GO_ON = (
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """Produce versions without the first error code return the second instead (`broker.api.data.produce`)."""
 ELSEWHERE = (ErrorCode.not_coordinator, ErrorCode.coordinator_load_in_progress)
+RETRY_MS = 20
 STALL_MS = 1200
 SPARE_SEEDS = range(10_000, 10_006)
 AGAIN = (
@@ -96,7 +98,7 @@ class Transactor:
                 self.ends[code] = self.ends.get(code, 0) + 1
                 raise GivenUp(code)
             assert code is None or code in AGAIN, code
-            self.cluster.advance(20)
+            self.cluster.advance(RETRY_MS)
         raise AssertionError(f"{self.name}: no end")
 
     def begin(self):
@@ -170,7 +172,21 @@ class Transactor:
 
     def write(self, partition, values):
         sequence = self.take(partition, values)
-        yield from self._until(lambda: self.produce(partition, values, sequence=sequence))
+        cluster, refusals = self.cluster, 0
+
+        def attempt():
+            nonlocal refusals
+            code = self.produce(partition, values, sequence=sequence)
+            refusals += code is ErrorCode.not_enough_replicas
+            if refusals > REORDER_GRACE_MS // RETRY_MS and code is not ErrorCode.none:
+                # A leader accepts a gap in the sequence numbers only after it has led for the grace period.
+                refusals, cluster.is_calm = 0, True
+                cluster.advance(2 * REORDER_GRACE_MS)
+                cluster.is_calm = False
+                return self.produce(partition, values, sequence=sequence)
+            return code
+
+        yield from self._until(attempt)
 
     def ask_group(self, request):
         """Send a multi-producer transaction request, retrying until a response arrives, and return the response."""
@@ -491,9 +507,9 @@ def live_through_faults(
         if not faults_go_on:
             return
         writes, now_ms = sum(one.count for one in transactors), cluster.scheduler.now_ms()
-        if writes != progress[0]:
+        if writes != progress[0] and not cluster.is_calm:
             progress = writes, now_ms
-        elif now_ms - progress[1] > STALL_MS:
+        elif cluster.is_calm or now_ms - progress[1] > STALL_MS:
             # Faults that come faster than elections would only burn CPU.
             progress = writes, now_ms + STALL_MS
             cluster.heal()

@@ -34,7 +34,7 @@ def test_transaction_times_out_if_the_timer_fires_between_its_join_and_its_recor
 
     def then_the_timer(joins: Joins, join: Join, reply: SendToParticipant) -> None:
         on_join(joins, join, reply)
-        transactions.close()  # cancels the timer of the first transaction, which fires now instead
+        transactions._timer.cancel()  # The timer of the first transaction fires now instead.
         transactions.expire()
 
     with patch.object(Joins, "on_join", then_the_timer):
