@@ -65,7 +65,7 @@ class ShardManager:
     def find(self, number: int) -> CoordinatorShard | ErrorCode:
         """Return a shard that serves here, NOT_COORDINATOR, or COORDINATOR_LOAD_IN_PROGRESS.
 
-        A shard that this node leads and nobody has used yet is created.
+        If this node leads the shard and it has no records yet, this call starts to create it.
         """
         shard = self._shards.get(number)
         if shard is not None:
@@ -196,7 +196,7 @@ class ShardManager:
     # Stopping.
 
     def flush(self) -> None:
-        """Commit the batches that nobody waits for, so that the next leader need not redo their work."""
+        """Commit the batches that no request waits for, so that the next leader need not redo their work."""
         for term in self._terms.values():
             for store in term.stores.values():
                 store.journal.flush_now()

@@ -1,7 +1,7 @@
 """Spreads the leadership of the coordinator shards over the nodes. No I/O.
 
 There is only about one shard range per node, so the busiest node often shares no range with the idlest. Leaderships
-then move along a chain of nodes, each of which takes one range and hands on another.
+then move along a chain of nodes, each of which gains the leadership of one range and gives up another.
 """
 
 from __future__ import annotations

@@ -227,7 +227,11 @@ class CommitProtocol:
         self._store.when_replicated(confirmed)
 
     def status(self, query: Query) -> Status:
-        """Return what this coordinator knows. It never waits for a commit that it began, which nobody can have seen."""
+        """Return the state of each transaction in `query`.
+
+        A commit that this coordinator has begun but not finished is reported as undecided, because no client can have
+        seen its outcome.
+        """
         status = Status(query.participant, query.term, query.number, [], [], [])
         for key in query.keys:
             is_committed = self.resolution.outcomes.get(key)

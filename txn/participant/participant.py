@@ -86,7 +86,7 @@ class Writer(Struct):
     joined: set[int | str]
     """The partitions, or the consumer groups, that it may write to."""
     transactional_id: str
-    """Every write must name it, because clients are authorized by that name and anybody can claim a producer id."""
+    """Every write must carry this id: ACLs cover transactional ids, and any client can send any producer id."""
 
 
 class Inquiry(Struct, eq=False):
