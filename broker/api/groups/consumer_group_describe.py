@@ -26,6 +26,8 @@ def handle(node: ShardsContext, call: Call, request: ConsumerGroupDescribeReques
 
 
 def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+    if not group_id:  # As in Kafka, any broker says so, because such a group has no coordinator.
+        return call.build("DescribedGroup", error_code=ErrorCode.invalid_group_id, group_id=group_id)
     if isinstance(node, ErrorCode):
         return call.build("DescribedGroup", error_code=node, group_id=group_id)
     group = node.groups.describe_consumer_group(group_id)
@@ -33,8 +35,8 @@ def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked:
         return call.build(
             "DescribedGroup",
             group_id=group_id,
-            error_code=ErrorCode.group_id_not_found if group_id else ErrorCode.invalid_group_id,
-            error_message=f"there is no consumer group {group_id!r}" if group_id else None,
+            error_code=ErrorCode.group_id_not_found,
+            error_message=f"there is no consumer group {group_id!r}",
         )
     return call.build(
         "DescribedGroup",

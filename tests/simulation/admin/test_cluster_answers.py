@@ -48,6 +48,14 @@ def test_only_the_coordinator_lists_groups_and_transactions(brokers: Deployment)
         assert [one.transactional_id for one in transactions.transaction_states] == ["txn"] * expected
 
 
+def test_every_node_refuses_to_describe_a_group_without_an_id(brokers: Deployment) -> None:
+    for node in brokers.nodes:
+        response = brokers.client(node).ask(
+            ApiKey.CONSUMER_GROUP_DESCRIBE, 1, group_ids=("",), include_authorized_operations=False
+        )
+        assert [group.error_code for group in response.groups] == [ErrorCode.invalid_group_id]
+
+
 def test_lists_are_not_reported_as_empty_while_there_is_no_coordinator(three: Deployment) -> None:
     node = (three.controller + 1) % 3
     three.cluster.isolate(node)

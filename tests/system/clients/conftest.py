@@ -9,6 +9,7 @@ three nodes, most combinations of client and scenario are marked `soak`; see `_r
 difference calls `sealog_only(reason)`.
 """
 
+import hashlib
 import itertools
 import os
 import time
@@ -18,6 +19,7 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.broker_process import BrokerProcess
+from tests.support.campaigns import campaign_seed
 from tests.support.left_out import leave_out
 from tests.support.raw.kafka import RawKafka
 from tests.support.shared_cluster import ENTRY_NODE, SharedCluster
@@ -26,9 +28,8 @@ from tests.system.clients.adapters.client_adapters import CLIENTS
 from tests.system.clients.adapters.driver_process import running
 from tests.system.clients.fixtures import Broker, Opened
 
-_run = f"{os.getpid():x}{int(time.time()) & 0xFFFFFF:x}"
-_numbers = itertools.count(1)
-
+# A broker outside the suite still has the names of earlier runs.
+_run = time.time_ns() if "SEALOG_TEST_BOOTSTRAP" in os.environ else campaign_seed("SEALOG_NAME_SEED")
 
 ONE_NODE, THREE_NODES = "one-node", "three-nodes"
 EVERY_CLIENT_ON_THREE_NODES = "test_exactly_once_loop_with_redo"
@@ -112,9 +113,11 @@ def pytest_runtest_makereport(
 
 
 @pytest.fixture
-def unique() -> Callable[[str], str]:
-    """Names that no other test of this or an earlier run has used."""
-    return lambda word: f"{word}-{_run}-{next(_numbers)}"
+def unique(request: pytest.FixtureRequest) -> Callable[[str], str]:
+    """Names that no other test uses. They are the same in each default run, because a name selects its coordinator."""
+    test = hashlib.sha256(f"{_run} {request.node.nodeid}".encode()).hexdigest()[:10]
+    numbers = itertools.count(1)
+    return lambda word: f"{word}-{test}-{next(numbers)}"
 
 
 @pytest.fixture

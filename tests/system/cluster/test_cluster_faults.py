@@ -5,11 +5,8 @@ SEALOG_CLUSTER_FAULTS sets the number of faults (default: one of each kind). SEA
 
 from __future__ import annotations
 
-import os
-import random
-
 from tests.simulation.history.violations import LOST_PLAIN
-from tests.support.campaigns import campaign_size
+from tests.support.campaigns import campaign_seed, campaign_size
 from tests.system.cluster.harness.broker_run import run_brokers
 from tests.system.cluster.harness.campaign import Campaign, Limits
 from tests.system.cluster.harness.faults import KINDS, Fault, Trouble, troubles
@@ -24,7 +21,7 @@ NODES = (1, 2, 3)
 
 
 def chosen_seed():
-    return int(os.environ.get("SEALOG_CLUSTER_SEED", "0")) or random.randrange(1, 1 << 31)
+    return campaign_seed("SEALOG_CLUSTER_SEED")
 
 
 def test_a_plan_has_every_fault_kind_and_is_reproducible():

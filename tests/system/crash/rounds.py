@@ -9,7 +9,6 @@ A crash is a SIGKILL of the broker at one of these moments:
 A crash can include a power cut, in which case `cut` discards unflushed data from the data directory.
 """
 
-import os
 import random
 import re
 import statistics
@@ -22,6 +21,7 @@ from pathlib import Path
 from tests.simulation.history import Event, Partition, Violation, check
 from tests.support import shim
 from tests.support.broker_process import BrokerProcess, ServerProcess
+from tests.support.campaigns import campaign_seed
 from tests.system.crash.load import GROUP, INPUT_TOPIC, PARTITIONS, TOPICS, Load
 from tests.system.crash.readers import Auditor, Follower, create_topics, read_ends, read_group
 
@@ -48,11 +48,8 @@ class Plan:
 
 
 def chosen_seed() -> int:
-    """Return SEALOG_CRASH_SEED, or a new random seed. The run prints it.
-
-    A seed reproduces the plan of a run, but not the timing of the client threads.
-    """
-    return int(os.environ.get("SEALOG_CRASH_SEED", "0")) or random.randrange(1, 1 << 31)
+    """Return the seed of a run's plan. The run prints it."""
+    return campaign_seed("SEALOG_CRASH_SEED")
 
 
 class PoweredMachine:
