@@ -11,33 +11,38 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import count
+from itertools import chain, count, islice, repeat
 from pathlib import Path
 
 from bench.load import JavaLoad
-from bench.report import Result, Table
+from bench.report import Cell, Result, Table
 from bench.systems.sealog import SealogProcess
 from bench.workloads.bulk import Case
 from bench.workloads.turns import PARTITIONS, TOPIC, warm_up
 
-SHORT = "Where the broker's time goes under each load of the comparison."
-TINY = {"seconds": 0.3, "megabytes": 1}
-QUICK = {"seconds": 4.0, "megabytes": 200}
+SHORT = "Where the broker's CPU time goes under each load of the comparison."
+TINY = {"seconds": 0.5, "megabytes": 1}
+QUICK = {"seconds": 15.0, "megabytes": 200, "loads": 1}
 FULL = {"seconds": 12.0, "megabytes": 500}
 
-SAMPLES_PER_S = 100
+SAMPLES_PER_S = 200
 """Each sample briefly pauses the broker. --nonblocking would bias the result, as it drops only busy samples."""
-WAITING, OTHER = "idle or event loop", "other"
+EVENT_LOOP, OTHER = "event loop and socket reads", "other"
 PARTS: Mapping[str, tuple[str, ...]] = {
-    "sockets": ("broker/net/server.py",),
-    "files": ("storage/io/real_disk.py", "storage/io/real_file.py", "storage/io/kernel_flush.py"),
-    "wire": ("wire/",),
-    "handlers": ("broker/api/", "broker/net/"),
-    "log": ("storage/",),
-    "metadata": ("txn/store/", "broker/coordinator/"),
+    "socket writes": ("broker/net/server.py",),
+    "file writes and flushes": (
+        "storage/io/real_disk.py",
+        "storage/io/real_file.py",
+        "storage/io/kernel_flush.py",
+    ),
+    "Kafka encoding and decoding": ("wire/",),
+    "sessions and request handlers": ("broker/api/", "broker/net/"),
+    "range log": ("storage/",),
+    "metadata store and shard journal": ("txn/store/", "broker/coordinator/"),
+    "transactions": ("txn/", "broker/replicas/transactions/"),
+    "tasks and futures": ("raftish/tasks.py",),
     "Raft": ("raftish/", "broker/replicas/raft/"),
-    "transactions": ("txn/",),
-    WAITING: ("asyncio/runners.py",),
+    EVENT_LOOP: ("asyncio/runners.py",),
 }
 """Source path prefixes of each part. The first match wins."""
 
@@ -51,33 +56,34 @@ Stacks = Counter[tuple[str, ...]]
 """Sample counts by stack. Each frame is "function (path)", innermost last."""
 
 
-def run(folder: Path, *, seconds: float, megabytes: int) -> Result:
+def run(folder: Path, *, seconds: float, megabytes: int, loads: int | None = None) -> Result:
+    """Profile the first `loads` loads, or all ten, for at least `seconds` each."""
     result = Result(
         "profile",
-        "Where the broker's time goes",
-        f"Percent of the event-loop thread's time, over at least {seconds:g} s of each load. A sample is attributed "
-        "to the innermost part on its stack, system calls included. The loop's own work, such as reading sockets, "
-        "cannot be distinguished from waiting. The broker is pinned to one core, which the client may also use, and "
-        "py-spy to the others.",
+        "Where the broker's CPU time goes",
+        "Percent of the samples in which a single broker's event-loop thread was running. A sample counts for the "
+        "innermost component on its stack. System calls and compiled modules count for the function that calls them.",
     )
-    parts = Table("by part", ["load", "samples", *PARTS, OTHER])
-    functions = Table("functions with the most self time", ["load", "first", "second", "third"])
-    result.tables = [parts, functions]
     program = [sys.executable, "-c", _TRACEABLE]
     with JavaLoad() as load, SealogProcess(folder / "data", program=program) as broker:
         assert broker.process is not None
-        warm_up(load, {"": broker}, 2 * seconds)
-        for name, work in _loads(load, broker, seconds, megabytes):
-            work()
+        warm_up(load, {"": broker}, seconds / 3)
+        for name, work in islice(_loads(load, broker, seconds, megabytes), loads):
             with _sampled(broker.process.pid, folder / "stacks") as stacks:
                 until = time.monotonic() + seconds
                 while time.monotonic() < until:
                     work()
-            by_part, by_function = shares(stacks)
-            parts.rows.append([name, stacks.total(), *(by_part[part] for part in (*PARTS, OTHER))])
-            most = [f"`{function}` {share}" for function, share in by_function.most_common(3)]
-            functions.rows.append([name, *most, *[None] * (3 - len(most))])
+            result.tables.append(_table(name, stacks))
     return result
+
+
+def _table(load: str, stacks: Stacks) -> Table:
+    """Return the components and, beside them, as many of the functions with the most self time."""
+    by_part, by_function = shares(stacks)
+    parts = sorted((*PARTS, OTHER), key=by_part.__getitem__, reverse=True)
+    functions = chain(by_function.most_common(), repeat((None, None)))
+    rows: list[list[Cell]] = [[part, by_part[part], *next(functions)] for part in parts]
+    return Table(f"{load}; {stacks.total():,} samples", ["component", "%", "function", "% in itself"], rows)
 
 
 def _loads(
@@ -93,23 +99,23 @@ def _loads(
         load.ask("end_to_end", broker, topic=new_topic(1), turns=int(500 * seconds), warmup=0)
 
     shape = {"topic": TOPIC, "partitions": PARTITIONS, "seconds": seconds, "warmup_s": 0}
-    for producers, width in (1, 1), (1, 50), (16, 4), (64, 4):
+    for producers, width in (64, 4), (16, 4), (1, 50), (1, 1):
         work = partial(load.ask, "concurrent", broker, **shape, producers=producers, width=width)
-        yield f"transactions, producers x partitions: {producers} x {width}", work
-    yield "commit to consumer", end_to_end
+        yield f"Producers: {producers}; partitions per transaction: {width}", work
+    yield "Commit to consumer", end_to_end
     for case in Case(100, 1), Case(1024, 12, 10), Case(1024, 12, 0, "lz4"), Case(1024, 12):
         topic = new_topic(case.partitions)
-        yield f"produce {case}", partial(case.produce, load, broker, topic, megabytes)
+        yield f"Produce {case}", partial(case.produce, load, broker, topic, megabytes)
         if case == Case(1024, 12):
-            yield f"consume {case}", partial(case.consume, load, broker, topic, megabytes)
+            yield f"Consume {case}", partial(case.consume, load, broker, topic, megabytes)
         load.ask("delete", broker, topic=topic)
 
 
 @contextmanager
 def _sampled(pid: int, file: Path) -> Iterator[Stacks]:
-    """Sample the main thread of `pid`. The yielded counter is filled when the block exits."""
+    """Sample the main thread of `pid` while it runs. The yielded counter is filled when the block exits."""
     command = [str(Path(sys.executable).with_name("py-spy")), "record", f"--pid={pid}", f"--output={file}"]
-    command += [f"--rate={SAMPLES_PER_S}", "--format=raw", "--nolineno", "--idle"]
+    command += [f"--rate={SAMPLES_PER_S}", "--format=raw", "--nolineno"]
     first, *others = sorted(os.sched_getaffinity(0))
     stacks: Stacks = Counter()
     with subprocess.Popen(command, stdout=subprocess.PIPE) as spy:
@@ -132,14 +138,15 @@ def _sampled(pid: int, file: Path) -> Iterator[Stacks]:
 
 
 def shares(stacks: Stacks) -> tuple[Counter[str], Counter[str]]:
-    """Return whole percentages of all samples by part, and by innermost function within the named parts."""
+    """Return whole percentages of all samples by part, and by innermost function outside the event loop."""
     by_part: Counter[str] = Counter()
     by_function: Counter[str] = Counter()
     for frames, samples in stacks.items():
         part = _part_of(frames)
         by_part[part] += samples
-        if part not in (WAITING, OTHER):
-            by_function[frames[-1].partition(" (")[0]] += samples
+        if part != EVENT_LOOP:
+            function, _, path = frames[-1].partition(" ")
+            by_function[f"`{function}` {path}"] += samples
     for counted in by_part, by_function:
         for name, samples in counted.items():
             counted[name] = round(100 * samples / stacks.total())
@@ -150,5 +157,5 @@ def _part_of(frames: Sequence[str]) -> str:
     for depth, frame in enumerate(reversed(frames)):
         for part, paths in PARTS.items():
             if frame.partition(" (")[2].startswith(paths):
-                return OTHER if part == WAITING and depth else part
+                return OTHER if part == EVENT_LOOP and depth else part
     return OTHER

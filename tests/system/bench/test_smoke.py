@@ -146,7 +146,7 @@ def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -
 
 
 def test_the_parts_of_a_profile_name_existing_paths() -> None:
-    paths = [path for part, paths in profile.PARTS.items() if part != profile.WAITING for path in paths]
+    paths = [path for part, paths in profile.PARTS.items() if part != profile.EVENT_LOOP for path in paths]
     assert [path for path in paths if not (CHECKOUT / path).exists()] == []
 
 
@@ -159,5 +159,14 @@ def test_a_profile_sample_counts_for_its_innermost_component() -> None:
         (loop, "check (broker/replicas/single/retention.py)"): 10,
     }
     by_part, by_function = profile.shares(Counter(stacks))
-    assert by_part == {profile.WAITING: 50, "transactions": 25, "metadata": 20, profile.OTHER: 5}
-    assert by_function == {"commit": 25, "packb": 20}
+    assert by_part == {
+        profile.EVENT_LOOP: 50,
+        "transactions": 25,
+        "metadata store and shard journal": 20,
+        profile.OTHER: 5,
+    }
+    assert by_function == {
+        "`commit` (txn/core/commit_protocol.py)": 25,
+        "`packb` (msgpack/__init__.py)": 20,
+        "`check` (broker/replicas/single/retention.py)": 5,
+    }
