@@ -19,7 +19,7 @@ GC_THRESHOLDS = (7_000, 1, 10)
 
 
 def keep_freed_memory() -> bool:
-    """Set the thresholds, and return whether the C library supports them."""
+    """Make malloc keep up to `KEPT_BYTES` of freed memory for reuse. Returns False if the C library cannot."""
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None:
         return False

@@ -84,7 +84,7 @@ class RangeBalancer:
         Periodic(scheduler, interval_ms, self.reconcile)
 
     def advice(self, topic: ReplicatedTopic) -> list[Decision]:
-        """Return the policy's current decisions for `topic`, each with its reason and what delays it."""
+        """Return the splits and merges that the load of `topic` suggests, each with its reason and what delays it."""
         reason = self._held_back() if self._automatic else ""
         return [
             replace(one, reason=f"{one.reason}; later: {reason}") if reason and one.action != "none" else one

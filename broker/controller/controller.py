@@ -149,7 +149,7 @@ class Controller:
         return self.store.takes()
 
     def reserve_producer_ids(self, respond: Respond[ProducerIdBlock]) -> None:
-        """Serve `ProducerIdsRequest`, once the reservation is committed."""
+        """Reserve a block of producer ids for a node. `respond` gets it once it is committed, or None on failure."""
         try:
             ids, lsn = reserve_block(self.store, keys.PRODUCER_IDS)
         except StoreFailed:

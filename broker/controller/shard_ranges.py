@@ -30,7 +30,7 @@ SETTLE_MS: Final = 10_000
 
 
 class ShardRanges:
-    """Lives for one controller term. `new_group` allocates the id of a Raft group."""
+    """Creates and adapts the shard ranges during one controller term. `new_group` allocates a Raft group id."""
 
     def __init__(
         self,

@@ -71,7 +71,13 @@ class OffsetParticipant:
     def join(
         self, transactional_id: str, producer: Producer, group_id: str, done: Reply, *, implicit: bool
     ) -> None:
-        """Join the producer's transaction. `done` gets the coordinator's refusal, or a retriable error."""
+        """Ask the coordinator to let the producer's transaction commit offsets for this consumer group.
+
+        Args:
+            done: Gets None once `writer` returns the transaction, or the coordinator's refusal, or a retriable error.
+            implicit: The Join itself adds the group to the transaction (transactions v2, KIP-890). Otherwise
+                AddOffsetsToTxn must have added it.
+        """
 
         def joined(error: KafkaError | None) -> None:
             if error is not None and error.code is ErrorCode.not_leader_or_follower:
@@ -89,7 +95,11 @@ class OffsetParticipant:
 
     # fault point: offset-participant.hold
     def hold(self, writer: Writer, group_id: str, offsets: Offsets, done: Reply) -> None:
-        """Record offsets, and call `done` when they are replicated, or committed if the transaction is durable (D2)."""
+        """Store offsets as pending. They take effect if the writer's transaction commits.
+
+        `done` gets None when they are replicated, or committed in Raft if the transaction is durable (D2). It gets
+        INVALID_COMMIT_OFFSET_SIZE if the store refuses them, and a retriable error if the store fails.
+        """
 
         def recorded(error: Exception | None) -> None:
             done(unavailable(error) if error is not None else None)
@@ -108,7 +118,11 @@ class OffsetParticipant:
                 self._store.when_replicated(recorded)
 
     def hold_for_sink(self, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]) -> None:
-        """Serve `SinkOffsetsRequest`. Like a commit outside a transaction, it conflicts with no other."""
+        """Store the consumer offsets of a sink's batch as pending, joining their transaction first if necessary.
+
+        Unlike TxnOffsetCommit, this succeeds even if another transaction holds the same partitions. `respond` gets None
+        after a retriable error.
+        """
         producer, group_id = (request.producer_id, request.epoch), request.group_id
 
         def done(error: KafkaError | None) -> None:

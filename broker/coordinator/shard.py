@@ -120,7 +120,7 @@ class CoordinatorShard:
     # Transactions.
 
     def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
-        """Serve `AbortRequest`."""
+        """Abort a producer's open transaction. `respond` gets None if this node no longer leads the shard."""
         if not self.is_active_leader:
             respond(None)
             return

@@ -104,7 +104,8 @@ def assign(nodes: Sequence[NodeView], usage: Usage, count: int, factor: int) -> 
     """Return the replicas for each of `count` new ranges, with the preferred leader first.
 
     Raises:
-        KafkaError: INVALID_REPLICATION_FACTOR if too few nodes are available.
+        KafkaError: INVALID_REPLICATION_FACTOR if fewer than `factor` nodes are neither draining nor leaving, or if no
+            majority of a range's replicas would be up.
     """
     added = Usage()
     found: list[tuple[int, ...]] = []

@@ -181,7 +181,7 @@ def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> t
     are too few others, and only for a minority.
 
     Raises:
-        PlacementError: Too few nodes are available.
+        PlacementError: Too few nodes are neither draining nor leaving, or no majority of the replicas would be up.
     """
     held, led = usage.held, usage.led
     racks = racks_of((node.id, node.rack) for node in nodes)

@@ -327,7 +327,7 @@ class RangesView:
         return leader if leader != NO_NODE else None
 
     def summarize(self, group: int) -> RangeSummary | None:
-        """Compute what `summaries` caches. Returns None if `group` is not a range."""
+        """Return a range's record, status and leader, bypassing the cache in `summaries`. None for an unknown range."""
         record = self._topics.ranges.get(group)
         if record is None:
             return None
@@ -510,7 +510,8 @@ class RangesView:
         """Resolve the replication factor of a new topic. -1 means the default.
 
         Raises:
-            KafkaError: INVALID_REPLICATION_FACTOR if the cluster has too few nodes.
+            KafkaError: INVALID_REPLICATION_FACTOR if `wanted` is not between 1 and the number of voters of the metadata
+                group, which includes draining nodes.
         """
         group = self._metadata()
         nodes = len(group.raft.membership.voters) if group is not None else 1

@@ -31,7 +31,9 @@ MAX_KEY_SET_BYTES: Final = 1 << 20
 
 
 class TokenVerifier:
-    """Blocks while it fetches keys, so it belongs on one worker thread.
+    """Verifies OAUTHBEARER tokens (JWTs) against the keys at `jwks_url`.
+
+    It blocks while it fetches the keys, so it belongs on one worker thread.
 
     Raises:
         ValueError: The configuration cannot be used.

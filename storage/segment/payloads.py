@@ -89,7 +89,7 @@ def encode_transaction_entry(entry: TransactionEntry) -> bytes:
 
 
 def decode_transaction_entry(payload: bytes) -> TransactionEntry:
-    """Raises BadPayload."""
+    """Decode a Prepare or Outcomes entry. Raises BadPayload if it is malformed or of another kind."""
     if not payload.startswith(_TRANSACTION_TAG):
         raise BadPayload("the entry is not about transactions")
     try:

@@ -157,7 +157,7 @@ def _bad_magic(magic: int) -> KafkaError:
 
 
 def batch_crc(batch: Buffer) -> int:
-    """CRC32C of exactly one batch, computed over its bytes."""
+    """Compute the CRC32C for the header of exactly one batch. It covers the attributes and all that follows."""
     return crc32c(memoryview(batch)[CRC_START:])
 
 
