@@ -153,7 +153,9 @@ class _Process:
             network.relay if network else NoPeers(),
             compaction,
             on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
-            on_controller=lambda term: log.info("node %d leads, in epoch %d", config.node_id, term),
+            on_controller=lambda term: log.info(
+                "node %d is the controller, in epoch %d", config.node_id, term
+            ),
             fatal=self._fatal,
             boot_id=boot_id(),
             raft_config=Config(

@@ -177,16 +177,16 @@ class Usage:
 def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> tuple[int, ...]:
     """Choose the replicas of a new range, with the preferred leader first.
 
-    Spreads them over racks, then prefers the nodes with the fewest replicas. A node that is down is used only if there
-    are too few others, and only for a minority.
+    Spreads them over racks, then prefers the nodes with the fewest replicas. A node that is draining or down is used
+    only if there are too few others, and only for a minority.
 
     Raises:
-        PlacementError: Too few nodes are neither draining nor leaving, or no majority of the replicas would be up.
+        PlacementError: Too few nodes are not leaving, or no majority of the replicas would be up and not draining.
     """
     held, led = usage.held, usage.led
     racks = racks_of((node.id, node.rack) for node in nodes)
     chosen: list[int] = []
-    for state in ("up", "away"):
+    for state in ("up", "draining", "away"):
         left = [node.id for node in nodes if node.state == state]
         while left and len(chosen) < replication_factor:
             used = Counter(racks[node] for node in chosen)

@@ -155,5 +155,8 @@ class Brokers:
         return True
 
     def epoch(self, node: int) -> int:
-        """Return the last epoch in which the node logged that it leads, or -1."""
-        return max((int(epoch) for epoch in re.findall(r"leads, in epoch (\d+)", self.log(node))), default=-1)
+        """Return the last epoch in which the node logged that it is the controller, or -1."""
+        return max(
+            (int(epoch) for epoch in re.findall(r"is the controller, in epoch (\d+)", self.log(node))),
+            default=-1,
+        )

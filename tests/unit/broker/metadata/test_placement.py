@@ -196,10 +196,20 @@ def test_new_range_is_spread_over_racks_and_least_loaded_nodes():
     )
     assert set(place(nodes("up", "draining", "up", "up"), Usage(), 3)) == {1, 3, 4}
     assert place(nodes("away", "up", "up"), Usage(), 3)[2] == 1, "a minority may be away"
+    assert place(nodes("draining", "up", "up"), Usage(), 3)[2] == 1, "or draining"
+    assert place(nodes("away", "draining", "up", "up"), Usage(), 3)[2] == 2, (
+        "a draining node is at least running"
+    )
 
 
 @pytest.mark.parametrize(
-    ("states", "factor"), [(("up", "up"), 3), (("up", "draining", "up"), 3), (("up", "away", "away"), 3)]
+    ("states", "factor"),
+    [
+        (("up", "up"), 3),
+        (("up", "leaving", "up"), 3),
+        (("up", "away", "away"), 3),
+        (("up", "draining", "away"), 3),
+    ],
 )
 def test_placement_fails_without_enough_usable_nodes(states, factor):
     with pytest.raises(PlacementError, match="replicas are asked for"):
