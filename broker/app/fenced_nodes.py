@@ -26,6 +26,10 @@ from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.disk import Disk
+from storage.io.small_files import (
+    read_file,
+    replace_file,
+)
 
 log = logging.getLogger("sealog")
 
@@ -89,15 +93,14 @@ class FencedNodes:
 
 def known(disk: Disk) -> tuple[frozenset[int], frozenset[int]]:
     """Return the excluded nodes and the ids of the recoveries."""
-    if not disk.exists(FENCED_FILE):
-        return frozenset(), frozenset()
-    nodes, recoveries = msgpack.unpackb(_content(disk, FENCED_FILE))
+    data = read_file(disk, FENCED_FILE)
+    nodes, recoveries = msgpack.unpackb(data) if data is not None else ((), ())
     return frozenset(nodes), frozenset(recoveries)
 
 
 def history(disk: Disk) -> list[str]:
     """Return one line for each recovery of this data directory."""
-    return _content(disk, RECOVERED).decode("utf-8", "replace").splitlines() if disk.exists(RECOVERED) else []
+    return (read_file(disk, RECOVERED) or b"").decode("utf-8", "replace").splitlines()
 
 
 def begin(disk: Disk) -> None:
@@ -110,31 +113,14 @@ def begin(disk: Disk) -> None:
 def record_fenced_nodes(disk: Disk, nodes: Collection[int], recovery: int) -> None:
     """Durably add these nodes and this recovery id to the stored ones. Raises OSError."""
     before, recoveries = known(disk)
-    _replace(disk, FENCED_FILE, msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})]))
+    data = msgpack.packb([sorted(before.union(nodes)), sorted({*recoveries, recovery})])
+    replace_file(disk, FENCED_FILE, data)
+    disk.flush_dir(FENCED_FILE.rpartition("/")[0])
 
 
 def end(disk: Disk, line: str) -> None:
     """Durably append `line` to the history and mark the recovery as complete. Raises OSError."""
-    _replace(disk, RECOVERED, "".join(f"{one}\n" for one in (*history(disk), line)).encode())
+    replace_file(disk, RECOVERED, "".join(f"{one}\n" for one in (*history(disk), line)).encode())
+    disk.flush_dir(RECOVERED.rpartition("/")[0])
     disk.remove(RECOVERING)
     disk.flush_dir("")
-
-
-def _content(disk: Disk, path: str) -> bytes:
-    file = disk.open_readonly(path)
-    try:
-        return file.pread(file.size(), 0)
-    finally:
-        file.close()
-
-
-def _replace(disk: Disk, path: str, data: bytes) -> None:
-    new = path + ".new"
-    if disk.exists(new):
-        disk.remove(new)
-    file = disk.open(new, create=True)
-    file.pwritev([data], 0)
-    file.flush()
-    file.close()
-    disk.rename(new, path)
-    disk.flush_dir(path.rpartition("/")[0])

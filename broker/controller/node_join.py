@@ -11,7 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 import msgpack
-from crc32c import crc32c
 
 from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.data_directory import REMOVED_LINE, mark_removed
@@ -22,6 +21,12 @@ from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Future
 from storage.io.disk import Disk
+from storage.io.small_files import (
+    read_file,
+    replace_file,
+    with_crc,
+    without_crc,
+)
 
 log = logging.getLogger("sealog")
 
@@ -34,16 +39,10 @@ because it can apply no metadata before it has found them."""
 
 def read_state(disk: Disk, path: str) -> bytes | None:
     """Return the content of one of these two files, or None if it does not exist. Raises OSError or `Fatal`."""
-    if not disk.exists(path):
-        return None
-    file = disk.open_readonly(path)
-    try:
-        data = file.pread(file.size(), 0)
-    finally:
-        file.close()
-    if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
+    data = read_file(disk, path)
+    if data is not None and (data := without_crc(data)) is None:
         raise Fatal(f"{path} is damaged")
-    return data[4:]
+    return data
 
 
 class NodeJoin:
@@ -104,14 +103,7 @@ class NodeJoin:
 
     def _write(self, path: str, data: bytes) -> None:
         """Replace the file atomically. Blocks until the change is durable."""
-        new = path + ".new"
-        if self._disk.exists(new):
-            self._disk.remove(new)
-        file = self._disk.open(new, create=True)
-        file.pwritev([crc32c(data).to_bytes(4, "big") + data], 0)
-        file.flush()
-        file.close()
-        self._disk.rename(new, path)
+        replace_file(self._disk, path, with_crc(data))
         self._disk.flush_dir(DIRECTORY)
 
     def remember_addresses(self, addresses: Mapping[int, str]) -> None:

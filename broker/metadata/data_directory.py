@@ -9,6 +9,10 @@ import re
 from typing import Final
 
 from storage.io.disk import Disk
+from storage.io.small_files import (
+    read_file,
+    replace_file,
+)
 from storage.segment.files import ancestors
 
 FORMAT_VERSION: Final = 3
@@ -61,11 +65,8 @@ def owner_of(disk: Disk) -> int:
     """
     if not has_marker(disk):
         raise ForeignDataDirectory("it is not a sealog data directory")
-    file = disk.open_readonly(next(name for name in _MARKERS if disk.exists(name)))
-    try:
-        marker = file.pread(128, 0).decode("ascii", "replace").strip()
-    finally:
-        file.close()
+    data = read_file(disk, next(name for name in _MARKERS if disk.exists(name))) or b""
+    marker = data[:128].decode("ascii", "replace").strip()
     match = re.fullmatch(r"sealog [a-z ]*format (\d+)(?: node (\d+))?", marker)
     if match is not None and int(match[1]) != FORMAT_VERSION:
         advice = (
@@ -85,21 +86,12 @@ def owner_of(disk: Disk) -> int:
 
 def _create_marker(disk: Disk, text: str) -> None:
     """Write a marker file durably. Raises ForeignDataDirectory unless the directory is empty."""
-    new = MARKER + ".new"
-    others = [one for one in disk.list("") if one not in (new, *_NOT_DATA)]
+    others = [one for one in disk.list("") if one not in (MARKER + ".new", *_NOT_DATA)]
     if others:
         raise ForeignDataDirectory(
             f"it holds {others[0]!r} and {len(others) - 1} more, but no sealog marker; use an empty data directory"
         )
-    if disk.exists(new):
-        disk.remove(new)
-    file = disk.open(new, create=True)
-    try:
-        file.pwritev([text.encode() + b"\n"], 0)
-        file.flush()
-    finally:
-        file.close()
-    disk.rename(new, MARKER)
+    replace_file(disk, MARKER, text.encode() + b"\n")
     disk.flush_dir("")
 
 

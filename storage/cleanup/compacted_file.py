@@ -15,6 +15,9 @@ from crc32c import crc32c
 from storage.cleanup.compaction_job import JobSegment
 from storage.io.disk import Disk
 from storage.io.disk_guard import check_space
+from storage.io.small_files import (
+    write_anew,
+)
 from storage.log.replicated.entry_reader import read_entries
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
@@ -104,14 +107,10 @@ class CompactedFile:
             olds[0].header.parents,
             generation,
             olds[0].header.numbered,
-            first_id if header.numbered is not None and first_id < header.segment_id else 0,
+            first_id if first_id < header.segment_id else 0,
         )
         self._disk = disk
-        if disk.exists(self._path):
-            disk.remove(self._path)  # Left by an interrupted job.
-        file = disk.open(self._path, create=True)
-        file.pwritev((block,), 0)
-        file.close()
+        write_anew(disk, self._path, block).close()
         self.segment = Segment.open(disk, directory, header.segment_id, SegmentCache(), generation=generation)
         self._olds = olds
         self._starts: dict[int, int] = {}
@@ -158,9 +157,8 @@ class CompactedFile:
     def finish(self, topic: str, outcomes: Iterable[tuple[int, ResolvedPartition]] | None) -> int:
         """Seal and flush the file, write its sidecar if `outcomes` are given, and return its size. Raises OSError."""
         segment = self.segment
-        if segment.numbering is not None:
-            self._keep_numbers()
-            self._keep_transactions()
+        self._keep_numbers()
+        self._keep_transactions()
         self._write_out()
         segment.end = self._position
         for partition, start in self._starts.items():
@@ -206,10 +204,8 @@ class CompactedFile:
     def _keep_numbers(self) -> None:
         """Copy the Raft terms and membership changes, and the roll entry that ended the last segment."""
         numbering = self.segment.numbering
-        assert numbering is not None
         for old in self._olds:
             known = old.numbering
-            assert known is not None
             numbering.terms += [one for one in known.terms if one[1] != numbering.last_term]
             numbering.members += known.members
             numbering.last_index = known.last_index

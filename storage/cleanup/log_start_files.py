@@ -12,8 +12,11 @@ from typing import Final
 from storage.cleanup.log import CleanupLog
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    write_anew,
+)
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog
-from storage.segment.log_starts import begin_writing, encode_log_starts, log_starts_path, read_log_starts
+from storage.segment.log_starts import encode_log_starts, log_starts_path, read_log_starts
 
 logger = logging.getLogger("sealog")
 
@@ -71,8 +74,9 @@ class LogStartFiles:
         return found.offsets if found is not None and found.topic_id == log.topic_id else {}
 
     def _write(self, log: CleanupLog, starts: dict[int, int]) -> None:
+        path = log_starts_path(log.directory) + TEMPORARY_SUFFIX
         try:
-            self._file = begin_writing(self._disk, log.directory, encode_log_starts(log.topic_id, starts))
+            self._file = write_anew(self._disk, path, encode_log_starts(log.topic_id, starts))
             self._disk.start_flush(self._file, lambda error: self._flushed(log, error))
         except OSError as error:
             self._flushed(log, error)

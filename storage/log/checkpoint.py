@@ -13,6 +13,10 @@ from typing import Any, Final, Literal, NamedTuple
 from crc32c import crc32c
 
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    read_file,
+    write_anew,
+)
 from storage.log.partition import PartitionLog
 from storage.segment.format import TEMPORARY_SUFFIX, checkpoint_name, decode_checkpoint, encode_checkpoint
 from storage.segment.numbering import BYTES_PER_POSITION, Numbering
@@ -42,7 +46,7 @@ class Checkpoint(NamedTuple):
     indexes: list[PartitionIndex]
     producers: list[Any]
     """[partition, states] pairs, as `ProducerStates.restore` takes them."""
-    numbering: Numbering | None = None
+    numbering: Numbering
     """All checkpointed entries were committed."""
     transactions: Transactions | None = None
 
@@ -57,10 +61,8 @@ def capture(
 ) -> bytes:
     """Encode a checkpoint of all written entries. No batch may be queued, or the producer state would be ahead."""
     indexes = [[index.summary(), index.encode_blob()] for index in segment.indexes.values()]
-    body = [segment.end, indexes, producers_snapshot(partitions)]
-    if segment.numbering is not None:
-        places = segment.numbering.encode_positions()
-        body.append([segment.numbering.summary(), places])
+    numbering = [segment.numbering.summary(), segment.numbering.encode_positions()]
+    body = [segment.end, indexes, producers_snapshot(partitions), numbering]
     if transactions is not None:
         body.append(transactions)
     return encode_checkpoint(segment.salt, body)
@@ -68,51 +70,29 @@ def capture(
 
 def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
     """Return the segment's checkpoint, or None if it has no usable one."""
-    try:
-        file = disk.open_readonly(f"{directory}/{checkpoint_name(segment.segment_id)}")
-    except FileNotFoundError:
-        return None
-    try:
-        body = decode_checkpoint(file.pread(file.size(), 0), segment.salt)
-    finally:
-        file.close()
+    path = f"{directory}/{checkpoint_name(segment.segment_id)}"
+    body = decode_checkpoint(read_file(disk, path) or b"", segment.salt)
     if body is None:
         return None
-    position, packed, producers, *numbers = body
+    position, packed, producers, (numbers, places), *rest = body
     indexes = []
     for summary, blob in packed:
         index = PartitionIndex.from_summary(segment, summary)
         index.blob_crc = crc32c(blob)
-        index.decode_blob(blob, file.path)
+        index.decode_blob(blob, path)
         indexes.append(index)
-    numbering = None
-    if segment.header.numbered is not None:
-        summary, places = numbers[0]
-        summary[3] = [0, len(places) // BYTES_PER_POSITION, crc32c(places)]
-        numbering = Numbering.from_summary(segment.header.numbered, summary)
-        numbering.decode_positions(places, file.path)
-    transactions = Transactions(*numbers[1]) if len(numbers) > 1 else None
+    numbers[3] = [0, len(places) // BYTES_PER_POSITION, crc32c(places)]
+    numbering = Numbering.from_summary(segment.header.numbered, numbers)
+    numbering.decode_positions(places, path)
+    transactions = Transactions(*rest[0]) if rest else None
     return Checkpoint(position, indexes, producers, numbering, transactions)
 
 
 def write_now(disk: Disk, directory: str, segment: Segment, packed: bytes) -> None:
     """Write a checkpoint without flushing it. If it is lost, the next startup only scans more."""
     path = f"{directory}/{checkpoint_name(segment.segment_id)}"
-    _write_temporary(disk, path, packed).close()
+    write_anew(disk, path + TEMPORARY_SUFFIX, packed).close()
     disk.rename(path + TEMPORARY_SUFFIX, path)
-
-
-def _write_temporary(disk: Disk, path: str, packed: bytes) -> File:
-    temporary = path + TEMPORARY_SUFFIX
-    if disk.exists(temporary):
-        disk.remove(temporary)
-    file = disk.open(temporary, create=True)
-    try:
-        file.pwritev((packed,), 0)
-    except OSError:
-        file.close()
-        raise
-    return file
 
 
 class Checkpointer:
@@ -170,7 +150,7 @@ class Checkpointer:
         self._change_state("WRITING")
         path = f"{self._directory}/{checkpoint_name(self._segment.segment_id)}"
         try:
-            self._file = _write_temporary(self._disk, path, self._packed)
+            self._file = write_anew(self._disk, path + TEMPORARY_SUFFIX, self._packed)
         except OSError:
             # A checkpoint is only an optimization. Try again when the next one is due.
             self._end()

@@ -189,7 +189,7 @@ class ChainScan:
     def _take_ancestor(self, segment: Segment) -> None:
         for partition, index in sorted(segment.indexes.items()):
             self.snapshots[partition] = segment
-            self._take_index(segment, partition, index)
+            self._take_index(segment, index)
 
     # The range's own segments.
 
@@ -210,11 +210,12 @@ class ChainScan:
         found.claim = segment.end
         for partition in range(segment.header.first, segment.header.last + 1):
             self.snapshots[partition] = segment
-        for partition, index in sorted(segment.indexes.items()):
-            self._take_index(segment, partition, index)
+        for _, index in sorted(segment.indexes.items()):
+            self._take_index(segment, index)
 
-    def _take_index(self, segment: Segment, partition: int, index: PartitionIndex) -> None:
-        """Continue a partition with its index from a sealed segment's footer. Raises CorruptLog."""
+    def _continued_by(self, segment: Segment, index: PartitionIndex) -> PartitionLog:
+        """Return the log of the index's partition. Raises CorruptLog unless it ends where the index starts."""
+        partition = index.partition
         log = self.partitions[partition - self.first]
         if partition not in self.known:
             self._know(partition, index.start_offset)
@@ -225,6 +226,11 @@ class ChainScan:
                 f"partition {partition} starts at offset {index.start_offset}, the log before it ends at "
                 f"{log.end_offset}",
             )
+        return log
+
+    def _take_index(self, segment: Segment, index: PartitionIndex) -> None:
+        """Continue a partition with its index from a sealed segment's footer. Raises CorruptLog."""
+        log = self._continued_by(segment, index)
         if index.runs:
             log.add_index(index)
         elif index.start_offset < index.end_offset:
@@ -266,27 +272,16 @@ class ChainScan:
                 segment.path, limit, f"the file ends here, but was durable up to byte {known.position}"
             )
         for index in known.indexes:
-            partition = index.partition
-            segment.indexes[partition] = index
+            segment.indexes[index.partition] = index
             segment.runs += index.runs
-            if partition not in self.known:
-                self._know(partition, index.start_offset)
-            log = self.partitions[partition - self.first]
-            if index.start_offset != log.end_offset:
-                # The checkpointed entries are durable, so the preceding log must have lost data.
-                raise CorruptLog(
-                    segment.path,
-                    0,
-                    f"partition {partition} starts at offset {index.start_offset}, the log before it ends at "
-                    f"{log.end_offset}",
-                )
+            # The checkpointed entries are durable, so a mismatch means that the preceding log has lost data.
+            log = self._continued_by(segment, index)
             log.add_index(index)
             log.end_offset = index.end_offset
         for log in self.partitions:
             log.producers.clear()
         self._restore(known.producers)
-        if known.numbering is not None:
-            segment.numbering = known.numbering
+        segment.numbering = known.numbering
         found.transactions = known.transactions
         segment.scanned_from = found.claim = known.position
         self.report.checkpoints_used += 1

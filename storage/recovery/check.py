@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from storage.io.disk import Disk
-from storage.recovery.check_replica import Judged, a_numbered_header, ancestor_ids, judge
+from storage.recovery.check_replica import Judged, ancestor_ids, any_header, judge
 from storage.recovery.check_sidecar import SidecarCheck
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
@@ -67,7 +67,7 @@ def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
         before = ancestor_ids(disk, folder)
         for name in names:
             _check_file(disk, folder, name, before, found, sidecars)
-        header = a_numbered_header(disk, folder)
+        header = any_header(disk, folder)
         if header is not None:
             found = _judged(found, judge(disk, folder, header))
         findings += found + sidecars
@@ -87,7 +87,14 @@ def _judged(found: list[Finding], judged: Judged) -> list[Finding]:
         return found
     if all(one.path != damage.path for one in found):
         return [*found, Finding(damage.path, "corrupt", damage.position, damage.reason, 0, False, 0)]
-    return [one if one.path != damage.path else _worse(one, damage) for one in found]
+    return [
+        dataclasses.replace(
+            one, status="corrupt", position=damage.position, detail=damage.reason, settled=False
+        )
+        if one.path == damage.path
+        else one
+        for one in found
+    ]
 
 
 def _folders(disk: Disk, directory: str) -> Iterator[tuple[str, list[str]]]:
@@ -250,15 +257,3 @@ def _compare_indexes(segment: Segment, rebuilt: dict[int, PartitionIndex]) -> No
             )
     for partition in rebuilt:
         raise CorruptLog(segment.path, segment.end, f"partition {partition} is missing in the footer")
-
-
-def _worse(finding: Finding, chain: CorruptLog) -> Finding:
-    return Finding(
-        finding.path,
-        "corrupt",
-        chain.position,
-        chain.reason,
-        finding.entries,
-        finding.sealed,
-        finding.size_bytes,
-    )

@@ -35,8 +35,8 @@ def ancestor_ids(disk: Disk, folder: str) -> set[int]:
         return set()
 
 
-def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
-    """Return a segment header if the directory holds a replica, preferring an own segment to an ancestor."""
+def any_header(disk: Disk, folder: str) -> HeaderBlock | None:
+    """Return a valid segment header if there is one, preferring an own segment to an ancestor."""
     before = ancestor_ids(disk, folder)
     found: HeaderBlock | None = None
     for name in disk.list(folder):
@@ -50,8 +50,6 @@ def a_numbered_header(disk: Disk, folder: str) -> HeaderBlock | None:
             continue
         finally:
             file.close()
-        if header.numbered is None:
-            return None
         found = header
         if parsed.segment_id not in before:
             return found

@@ -49,8 +49,7 @@ class SidecarCheck:
         if settled.owner[1:] != (header.topic_id, header.segment_id, header.generation):
             raise self._wrong("the sidecar names another segment")
         # A range that inherited the segment from a split knows the outcomes of its own partitions only.
-        named, held = settled.partitions.keys(), segment.indexes.keys()
-        if not named <= held or (header.numbered is None and named != held):
+        if not settled.partitions.keys() <= segment.indexes.keys():
             raise self._wrong("the sidecar has other partitions than its segment")
         for partition, found in settled.partitions.items():
             index = segment.indexes[partition]

@@ -80,8 +80,8 @@ class ReplicaRecovery(ChainScan):
         headers = self._headers()
         if not headers:
             raise CorruptLog(self.directory, 0, "no segment of the range is here")
-        oldest = min(headers.values(), key=_first_index)
-        if _first_index(oldest) == 1:
+        oldest = min(headers.values(), key=lambda header: header.numbered.first_index)
+        if oldest.numbered.first_index == 1:
             self.take_ancestors()
             self._footers = [one for one in self.before if one.segment_id in self.ancestry.lasts]
             start_offsets = self.ancestry.ends or start_offsets
@@ -120,7 +120,6 @@ class ReplicaRecovery(ChainScan):
         if len(self.found) < 2:
             return
         segment = self.found[-2].segment
-        assert segment.numbering is not None
         index = segment.numbering.last_index
         entry = read_entries(segment, index, index, 1)[0]
         if isinstance(roll := decode(entry.payload, entry.term, check=False), Roll) and roll.retires:
@@ -166,8 +165,7 @@ class ReplicaRecovery(ChainScan):
             file = self.disk.open_readonly(f"{self.directory}/{name}" if self.directory else name)
             try:
                 header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
-                if header.numbered is not None:
-                    headers[header.segment_id] = header
+                headers[header.segment_id] = header
             except UnknownFormat:
                 raise
             except CorruptLog as error:
@@ -194,11 +192,9 @@ class ReplicaRecovery(ChainScan):
         if len(self.found) < 2:
             return
         before, segment = self.found[-2].segment, self.found[-1].segment
-        assert before.numbering is not None
         numbered = segment.header.numbered
         if (
-            numbered is None
-            or numbered.first_index != before.numbering.last_index + 1
+            numbered.first_index != before.numbering.last_index + 1
             or numbered.previous_term != before.numbering.last_term
             or segment.header.parents != (before.segment_id,)
         ):
@@ -217,7 +213,6 @@ class ReplicaRecovery(ChainScan):
         return children[0]
 
     def _all_committed(self, segment: Segment) -> None:
-        assert segment.numbering is not None
         self.commit_index = segment.numbering.last_index
         for record in self.uncommitted:
             record.commit(self.transactions)
@@ -235,7 +230,6 @@ class ReplicaRecovery(ChainScan):
         self._restore_producers()
         position = self._take_checkpoint(found, limit)
         numbering = segment.numbering
-        assert numbering is not None
         if self._footers:
             self.transactions.restore(one.load_unresolved() for one in self._footers)
             self._footers = []
@@ -437,8 +431,3 @@ def create_replica(
         done(log, None)
 
     flush_first(disk, segment, directory, flushed)
-
-
-def _first_index(header: HeaderBlock) -> int:
-    assert header.numbered is not None
-    return header.numbered.first_index

@@ -48,6 +48,5 @@ def scrub(disk: Disk, path: str) -> Generator[int | ColdRead, None, None]:
             segment.load(index)
         segment.load_producers_packed()
         segment.load_unresolved()
-        if segment.numbering is not None:
-            segment.load_numbering()
+        segment.load_numbering()
         yield work_bytes + segment.file_size - segment.end

@@ -6,7 +6,7 @@ record value, cannot pass for one. All integers are big-endian.
 
     header block    4096 bytes that identify the file, with a CRC in the last 4
     entries         a 32-byte entry header followed by a Kafka record batch, without gaps
-    control entries replicated ranges only: the same header with a flag, followed by a Raft payload
+    control entries the same header with a flag, followed by a Raft payload
     zeros           preallocated space (ACTIVE only)
     footer          end mark, index blobs, producers, unresolved transactions, summary, trailer (SEALED only)
 
@@ -66,9 +66,10 @@ _CHECKPOINT_MAGIC: Final = b"SEALOGCP"
 
 # magic, version, number of parents, topic id, segment id, first, last, term, created_ms, generation
 _HEADER: Final = struct.Struct(">8sHH16sQIIIQI")
-# first Raft index (0 if not replicated), previous entry's term, size of the membership that follows
+# first Raft index, previous entry's term, size of the membership that follows
 _NUMBERED: Final = struct.Struct(">QQH")
 _NUMBERED_AT: Final = 3072
+_MEMBERS_AT: Final = _NUMBERED_AT + _NUMBERED.size
 # the first segment id that compaction merged into this file, or 0
 _FIRST_COVERED_ID: Final = struct.Struct(">Q")
 _FIRST_COVERED_ID_AT: Final = 3064
@@ -113,6 +114,9 @@ class Numbered(NamedTuple):
     """The encoded Raft membership at the start of the segment."""
 
 
+LOG_START: Final = Numbered(1, 0, b"")
+
+
 class HeaderBlock(NamedTuple):
     """The identity of a segment file. `salt` is the block's CRC, which ties every entry to this file."""
 
@@ -130,10 +134,10 @@ class HeaderBlock(NamedTuple):
     `storage.log.replicated.ancestry`.
     """
     salt: int
-    numbered: Numbered | None = None
-    """None if the range is not replicated. In a compacted file, only the last entry has a known Raft index."""
+    numbered: Numbered
+    """In a compacted file, only the last entry has a known Raft index."""
     first_covered_id: int = 0
-    """For a replicated range: the first id of the segments that compaction merged into this file, or 0."""
+    """The first id of the segments that compaction merged into this file, or 0."""
 
     @property
     def ids(self) -> range:
@@ -144,11 +148,6 @@ class HeaderBlock(NamedTuple):
 def segment_name(segment_id: int, generation: int = 0) -> str:
     """Return a segment's file name. Each compaction generation has its own file."""
     return f"{segment_id:020d}{f'.{generation}' if generation else ''}{SEGMENT_SUFFIX}"
-
-
-def sidecar_name(segment_id: int, generation: int = 0) -> str:
-    """Return the sidecar's name for one generation of a segment."""
-    return sidecar_path(segment_name(segment_id, generation))
 
 
 def sidecar_path(segment_path: str) -> str:
@@ -188,12 +187,12 @@ def encode_header_block(
     created_ms: int,
     parents: tuple[int, ...],
     generation: int = 0,
-    numbered: Numbered | None = None,
+    numbered: Numbered = LOG_START,
     first_covered_id: int = 0,
 ) -> bytes:
     if len(parents) > MAX_PARENTS:
         raise ValueError(f"a segment has at most {MAX_PARENTS} parents")
-    if numbered is not None and len(numbered.members) > MAX_MEMBERS_BYTES:
+    if len(numbered.members) > MAX_MEMBERS_BYTES:
         raise ValueError(f"an encoded Raft membership may have at most {MAX_MEMBERS_BYTES} bytes")
     block = bytearray(HEADER_BLOCK_BYTES)
     _HEADER.pack_into(
@@ -212,11 +211,9 @@ def encode_header_block(
     )
     struct.pack_into(f">{len(parents)}Q", block, _HEADER.size, *parents)
     _FIRST_COVERED_ID.pack_into(block, _FIRST_COVERED_ID_AT, first_covered_id)
-    if numbered is not None:
-        first_index, previous_term, members = numbered
-        _NUMBERED.pack_into(block, _NUMBERED_AT, first_index, previous_term, len(members))
-        members_at = _NUMBERED_AT + _NUMBERED.size
-        block[members_at : members_at + len(members)] = members
+    first_index, previous_term, members = numbered
+    _NUMBERED.pack_into(block, _NUMBERED_AT, first_index, previous_term, len(members))
+    block[_MEMBERS_AT : _MEMBERS_AT + len(members)] = members
     _CRC.pack_into(block, HEADER_BLOCK_BYTES - 4, crc32c(memoryview(block)[:-4]))
     return bytes(block)
 
@@ -242,7 +239,10 @@ def decode_header_block(block: bytes, path: str) -> HeaderBlock:
     ) = _HEADER.unpack_from(block, 0)
     # fmt: on
     parents = struct.unpack_from(f">{min(parent_count, MAX_PARENTS)}Q", block, _HEADER.size)
-    numbered = _decode_numbered(block)
+    first_index, previous_term, size = _NUMBERED.unpack_from(block, _NUMBERED_AT)
+    if not first_index:
+        raise UnknownFormat(path, 0, "the segment has no Raft index; read it with the release that wrote it")
+    numbered = Numbered(first_index, previous_term, block[_MEMBERS_AT : _MEMBERS_AT + size])
     (first_covered_id,) = _FIRST_COVERED_ID.unpack_from(block, _FIRST_COVERED_ID_AT)
     # fmt: off
     return HeaderBlock(
@@ -250,14 +250,6 @@ def decode_header_block(block: bytes, path: str) -> HeaderBlock:
         first_covered_id,
     )
     # fmt: on
-
-
-def _decode_numbered(block: bytes) -> Numbered | None:
-    first_index, previous_term, size = _NUMBERED.unpack_from(block, _NUMBERED_AT)
-    if not first_index:
-        return None
-    members_at = _NUMBERED_AT + _NUMBERED.size
-    return Numbered(first_index, previous_term, block[members_at : members_at + size])
 
 
 def entry_is_valid(guarded: memoryview, salt: int, position: int) -> bool:

@@ -18,8 +18,11 @@ from typing import Final, NamedTuple
 import msgpack
 from crc32c import crc32c
 
-from storage.io.disk import Disk, File
-from storage.segment.format import LOG_STARTS_NAME, TEMPORARY_SUFFIX, CorruptLog, UnknownFormat
+from storage.io.disk import Disk
+from storage.io.small_files import (
+    read_file,
+)
+from storage.segment.format import LOG_STARTS_NAME, CorruptLog, UnknownFormat
 
 LOG_STARTS_VERSION: Final = 1
 _MAGIC: Final = b"SEALOGLS"
@@ -68,28 +71,8 @@ def log_starts_path(directory: str) -> str:
     return f"{directory}/{LOG_STARTS_NAME}" if directory else LOG_STARTS_NAME
 
 
-def begin_writing(disk: Disk, directory: str, data: bytes) -> File:
-    """Write `data` to the temporary file and return it. The caller flushes and renames it. Raises OSError."""
-    path = log_starts_path(directory) + TEMPORARY_SUFFIX
-    if disk.exists(path):
-        disk.remove(path)  # left by an interrupted write
-    file = disk.open(path, create=True)
-    try:
-        file.pwritev((data,), 0)
-    except BaseException:
-        file.close()
-        raise
-    return file
-
-
 def read_log_starts(disk: Disk, directory: str) -> LogStarts | None:
     """Read the file, or return None if it does not exist. Raises CorruptLog, UnknownFormat or OSError."""
     path = log_starts_path(directory)
-    try:
-        file = disk.open_readonly(path)
-    except FileNotFoundError:
-        return None
-    try:
-        return decode_log_starts(file.pread(file.size(), 0), path)
-    finally:
-        file.close()
+    data = read_file(disk, path)
+    return decode_log_starts(data, path) if data is not None else None

@@ -120,7 +120,7 @@ class Segment:
 
         Later entries may still be truncated, so the watermark in entry headers is capped at this position.
         """
-        self.numbering = Numbering(header.numbered.first_index) if header.numbered is not None else None
+        self.numbering = Numbering(header.numbered.first_index)
         self.allocated = HEADER_BLOCK_BYTES
         self.file_size = 0
         """The size of a sealed segment's file, including the footer."""
@@ -151,7 +151,7 @@ class Segment:
         created_ms: int,
         config: LogConfig,
         cache: SegmentCache,
-        numbered: Numbered | None = None,
+        numbered: Numbered,
     ) -> Segment:
         """Create the file and write its header block. The caller must flush the file and its directory.
 
@@ -248,8 +248,7 @@ class Segment:
                 self.path, trailer.summary_position, "the footer of this sealed segment is damaged"
             )
         partitions, producers_at, *numbers = unpack(packed)
-        if self.header.numbered is not None:
-            self.numbering = Numbering.from_summary(self.header.numbered, numbers[0])
+        self.numbering = Numbering.from_summary(self.header.numbered, numbers[0])
         if len(numbers) > 1:
             self.aborted, self._unresolved_at = numbers[1], tuple(numbers[2])
         self.indexes = {summary[0]: PartitionIndex.from_summary(self, summary) for summary in partitions}
@@ -276,7 +275,7 @@ class Segment:
         if self._file is not None:
             self._file.close()
             self._file = None
-        if self.state == "SEALED" and self.numbering is not None:
+        if self.state == "SEALED":
             self.numbering.unload()
 
     def close(self) -> None:
@@ -370,17 +369,16 @@ class Segment:
             [self.indexes[partition].summary() for partition in sorted(self.indexes)],
             list(self.producers_at),
         ]
-        if self.numbering is not None:
-            places = self.numbering.encode_positions()
-            self.numbering.stored = (summary_position, len(self.numbering.places), crc32c(places))
-            pending.append(places)
-            summary_position += len(places)
-            content.append(self.numbering.summary())
-            if self.aborted or self.unresolved:
-                self._unresolved_at = (summary_position, len(self.unresolved), crc32c(self.unresolved))
-                pending.append(self.unresolved)
-                summary_position += len(self.unresolved)
-                content += self.aborted, self._unresolved_at
+        places = self.numbering.encode_positions()
+        self.numbering.stored = (summary_position, len(self.numbering.places), crc32c(places))
+        pending.append(places)
+        summary_position += len(places)
+        content.append(self.numbering.summary())
+        if self.aborted or self.unresolved:
+            self._unresolved_at = (summary_position, len(self.unresolved), crc32c(self.unresolved))
+            pending.append(self.unresolved)
+            summary_position += len(self.unresolved)
+            content += self.aborted, self._unresolved_at
         summary = msgpack.packb(content)
         pending.append(summary)
         position += file.pwritev(pending, position)
@@ -421,7 +419,6 @@ class Segment:
     def load_numbering(self, *, cached_only: bool = False) -> Numbering:
         """Return the Raft numbering with its samples loaded. Raises CorruptLog, or as `read`."""
         numbering = self.numbering
-        assert numbering is not None
         if self.state == "SEALED" and not numbering.places and numbering.stored is not None:
             position, count, _ = numbering.stored
             places = self.read(count * BYTES_PER_POSITION, position, cached_only=cached_only)

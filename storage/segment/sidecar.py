@@ -25,6 +25,10 @@ from crc32c import crc32c
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    create_anew,
+    read_file,
+)
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, UnknownFormat, sidecar_path
 
 SIDECAR_VERSION: Final = 1
@@ -89,10 +93,7 @@ def write_steps(
     disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions
 ) -> Iterator[File]:
     """Write the sidecar under its temporary name, yielding the open file after each piece. Raises OSError."""
-    path = sidecar_path(segment_path) + TEMPORARY_SUFFIX
-    if disk.exists(path):
-        disk.remove(path)  # left by an interrupted write
-    file = disk.open(path, create=True)
+    file = create_anew(disk, sidecar_path(segment_path) + TEMPORARY_SUFFIX)
     try:
         position = SIDECAR_HEADER_BYTES
         crc = 0
@@ -196,14 +197,8 @@ class SidecarWriter:
 def read_sidecar(disk: Disk, segment_path: str, salt: int) -> Sidecar | None:
     """Read a segment's sidecar, or return None if it has none. Raises CorruptLog, UnknownFormat or OSError."""
     path = sidecar_path(segment_path)
-    try:
-        file = disk.open_readonly(path)
-    except FileNotFoundError:
-        return None
-    try:
-        return decode_sidecar(file.pread(file.size(), 0), path, salt)
-    finally:
-        file.close()
+    data = read_file(disk, path)
+    return decode_sidecar(data, path, salt) if data is not None else None
 
 
 def decode_sidecar(data: bytes, path: str, salt: int | None) -> Sidecar:

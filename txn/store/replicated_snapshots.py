@@ -16,6 +16,9 @@ from typing import Final
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    create_anew,
+)
 from storage.segment.files import ancestors
 from txn.store import frames
 from txn.store.core.ops import Value
@@ -186,10 +189,7 @@ class ReplicatedSnapshots:
 
     def create_fetched(self) -> File:
         """Create an empty file to receive another node's snapshot. Raises OSError."""
-        path = self._fetched_path
-        if self._disk.exists(path):
-            self._disk.remove(path)
-        return self._disk.open(path, create=True)
+        return create_anew(self._disk, self._fetched_path)
 
     def read_fetched(self) -> Image:
         """Load the complete, flushed fetched file. Blocks. Raises `CorruptStore`, `UnknownFormat` or OSError."""

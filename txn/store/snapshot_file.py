@@ -14,6 +14,9 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.small_files import (
+    create_anew,
+)
 from txn.store import frames
 from txn.store.core.ops import RESERVED, Record, Value
 from txn.store.core.schema import Options
@@ -51,9 +54,7 @@ class SnapshotFile:
         self.note = note
         self.end = 0
         self.records = 0
-        if disk.exists(path + UNFINISHED):
-            disk.remove(path + UNFINISHED)
-        self.file = disk.open(path + UNFINISHED, create=True)
+        self.file = create_anew(disk, path + UNFINISHED)
         self._disk = disk
         self._path = path
         self._scheduler = scheduler

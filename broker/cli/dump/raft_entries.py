@@ -14,11 +14,9 @@ from storage.segment.segment_file import Segment
 Item = dict[str, Any]
 
 
-def numbers(segment: Segment) -> Item | None:
-    """Return the segment's position in its Raft log, or None if the range is not replicated."""
+def numbers(segment: Segment) -> Item:
+    """Return the segment's position in its Raft log."""
     numbered, numbering = segment.header.numbered, segment.numbering
-    if numbered is None or numbering is None:
-        return None
     return {
         "first_segment": segment.header.ids[0],
         "first_index": numbered.first_index,
@@ -30,17 +28,10 @@ def numbers(segment: Segment) -> Item | None:
 
 def indexed(segment: Segment, scanner: Scanner) -> Iterator[tuple[int | None, ScannedEntry | ControlEntry]]:
     """Yield each entry with its Raft index. In a compacted segment, only the roll entry has one."""
-    numbered, numbering = segment.header.numbered, segment.numbering
-    index = numbered.first_index if numbered is not None else None
-    if segment.header.generation:
-        last = numbering.last_index if numbering is not None else None
-        for entry in scanner.all():
-            yield (last if isinstance(entry, ControlEntry) else None), entry
-        return
-    for entry in scanner.all():
-        yield index, entry
-        if index is not None:
-            index += 1
+    if not segment.header.generation:
+        return enumerate(scanner.all(), segment.numbering.first_index)
+    last = segment.numbering.last_index
+    return ((last if isinstance(entry, ControlEntry) else None, entry) for entry in scanner.all())
 
 
 def control_entry(entry: ControlEntry, index: int | None) -> Item:

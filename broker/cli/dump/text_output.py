@@ -38,11 +38,10 @@ def _segment(item: Item) -> str:
     state = "sealed, settled" if item["settled"] else item["state"].lower()
     generation = f" generation {item['generation']}" if item["generation"] else ""
     parents = ", ".join(map(str, item["parents"])) or "none"
-    place = f", {_place(item)}" if item["log"] is not None else ""
     return (
         f"{item['path']}: {name}, segment {item['segment']}{generation}, partitions {item['first']}-{item['last']}, "
         f"{state}, {item['size_bytes']} bytes, term {item['term']}, created {_time(item['created_ms'])}, "
-        f"parents {parents}{place}"
+        f"parents {parents}, {_place(item)}"
     )
 
 

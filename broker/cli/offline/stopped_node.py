@@ -30,7 +30,7 @@ from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
 from storage.segment.cache import SegmentCache
-from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
+from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.segment_file import Segment
 from txn import keys
@@ -196,8 +196,6 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
     with scanned(disk, directory(group), record.id, record.first, record.last) as scan:
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
-        if numbering is None or header is None:
-            raise CorruptLog(own[-1].path, 0, "it is not a segment of a replicated range")
         members = numbering.members[-1][1] if numbering.members else header.members
         return Replica(
             numbering.last_index,
@@ -212,5 +210,5 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
 
 def _term_at(segments: list[Segment], index: int) -> int:
     """Return the term at `index`, or 0 if it is before the start of the log."""
-    found = [one.numbering.term_at(index) for one in segments if one.numbering is not None]
+    found = [one.numbering.term_at(index) for one in segments]
     return next((term for term in found if term is not None), 0)

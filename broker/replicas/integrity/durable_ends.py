@@ -12,16 +12,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import closing
 from functools import partial
 from typing import Final
 
 import msgspec
-from crc32c import crc32c
 
 from broker.replicas.manager import ReplicaManager
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    read_file,
+    replace_file,
+    with_crc,
+    without_crc,
+    write_anew,
+)
 
 log = logging.getLogger("sealog")
 
@@ -34,14 +39,9 @@ Ends = dict[int, dict[int, int]]
 
 def read_durable_ends(disk: Disk) -> Ends:
     """Return the recorded lengths, by Raft group and segment id. Empty without a valid file. Raises OSError."""
-    if not disk.exists(PATH):
-        return {}
-    with closing(disk.open_readonly(PATH)) as file:
-        data = file.pread(file.size(), 0)
-    if len(data) <= 4 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
-        return {}
+    body = without_crc(read_file(disk, PATH) or b"")
     try:
-        return msgspec.msgpack.decode(data[4:], type=Ends)
+        return msgspec.msgpack.decode(body, type=Ends) if body is not None else {}
     except msgspec.DecodeError:
         return {}
 
@@ -78,9 +78,7 @@ class DurableEnds:
         self._is_closed = True
         self._collect(list(self._manager.hosted))
         try:
-            with closing(self._write()) as file:
-                file.flush()
-            self._disk.rename(_NEW, PATH)
+            replace_file(self._disk, PATH, with_crc(msgspec.msgpack.encode(self._ends)))
         except OSError as error:
             log.warning("cannot write %s: %s", PATH, error)
 
@@ -89,7 +87,7 @@ class DurableEnds:
         self._collect(self._changed())
         if self._is_outdated and not self._is_flushing:
             try:
-                file = self._write()
+                file = write_anew(self._disk, _NEW, with_crc(msgspec.msgpack.encode(self._ends)))
             except OSError as error:
                 log.debug("cannot write %s now: %s", PATH, error)
                 return
@@ -105,18 +103,6 @@ class DurableEnds:
                 ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed if one.durable_end}
                 self._is_outdated |= ends != self._ends.get(group)
                 self._ends[group] = ends
-
-    def _write(self) -> File:
-        if self._disk.exists(_NEW):
-            self._disk.remove(_NEW)
-        body = msgspec.msgpack.encode(self._ends)
-        file = self._disk.open(_NEW, create=True)
-        try:
-            file.pwritev([crc32c(body).to_bytes(4, "big") + body], 0)
-        except OSError:
-            file.close()
-            raise
-        return file
 
     def _flushed(self, file: File, error: OSError | None) -> None:
         self._is_flushing = False

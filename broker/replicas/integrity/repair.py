@@ -235,7 +235,7 @@ class ReplicaRepair:
         while replica is not None and replica.leads and not replica.is_retiring:
             for segment in replica.own_segments:
                 numbering = segment.numbering
-                if segment.state == "SEALED" and numbering is not None and numbering.last_index > asked_at:
+                if segment.state == "SEALED" and numbering.last_index > asked_at:
                     respond(
                         RollResponse(
                             numbering.last_index, replica.term, self._view.own_loss_term(request.group)

@@ -112,7 +112,7 @@ class ReplicaLog(CleanupLog):
         return {
             segment
             for segment in self.replica.own_segments
-            if needed is not None and segment.numbering is not None and segment.numbering.last_index >= needed
+            if needed is not None and segment.numbering.last_index >= needed
         }
 
     def is_ancestor(self, segment: Segment) -> bool:

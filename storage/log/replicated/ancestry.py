@@ -29,17 +29,21 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgpack
-from crc32c import crc32c
 
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    read_file,
+    then,
+    with_crc,
+    without_crc,
+)
 from storage.log.replicated.compacted_names import (
     Compacted,
     Names,
     Slot,
     generation_of,
-    name_durably,
     packed_names,
-    write_temporary,
+    write_durably,
 )
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files, start_dir_chain
@@ -47,7 +51,6 @@ from storage.segment.format import (
     ANCESTORS_NAME,
     COMPACTED_NAME,
     HEADER_BLOCK_BYTES,
-    TEMPORARY_SUFFIX,
     CorruptLog,
     segment_name,
 )
@@ -103,15 +106,14 @@ class Ancestry:
     def packed(self) -> bytes:
         """Encode the `ancestors` file, listing the current generations."""
         segments = [[one.segment_id, one.generation, one.spans] for one in self.segments]
-        body: bytes = msgpack.packb([segments, dict(self.ends), self.lasts])
-        return crc32c(body).to_bytes(4, "big") + body
+        return with_crc(msgpack.packb([segments, dict(self.ends), self.lasts]))
 
     @classmethod
     def unpacked(cls, data: bytes, path: str) -> Ancestry:
         """Decode an `ancestors` file. Raises CorruptLog."""
-        if len(data) < 5 or crc32c(data[4:]) != int.from_bytes(data[:4], "big"):
+        if (body := without_crc(data)) is None:
             raise CorruptLog(path, 0, "the list of ancestor segments is damaged")
-        segments, ends, lasts = msgpack.unpackb(data[4:], strict_map_key=False)
+        segments, ends, lasts = msgpack.unpackb(body, strict_map_key=False)
         return cls(
             tuple(
                 Ancestor(segment_id, generation, tuple((first, last) for first, last in spans), generation)
@@ -247,13 +249,8 @@ def is_whole(disk: Disk, directory: str) -> bool:
 def read(disk: Disk, directory: str) -> Ancestry:
     """Read a range's ancestry, which is `NONE` without an `ancestors` file. Raises CorruptLog or OSError."""
     path = f"{directory}/{ANCESTORS_NAME}" if directory else ANCESTORS_NAME
-    if not disk.exists(path):
-        return NONE
-    file = disk.open_readonly(path)
-    try:
-        return Ancestry.unpacked(file.pread(file.size(), 0), path)
-    finally:
-        file.close()
+    data = read_file(disk, path)
+    return Ancestry.unpacked(data, path) if data is not None else NONE
 
 
 def begin(disk: Disk, directory: str) -> None:
@@ -269,17 +266,8 @@ def link_all(disk: Disk, directory: str, before: Before, done: Done) -> None:
     for one in before.ancestry.segments:
         disk.link(before.paths[one.file], f"{directory}/{one.name}")
 
-    def written(error: OSError | None) -> None:
-        if error is None:
-            try:
-                name_durably(disk, directory, COMPACTED_NAME, done)
-                return
-            except OSError as failure:
-                error = failure
-        done(error)
-
     if before.names:
-        write_temporary(disk, directory, COMPACTED_NAME, packed_names(before.names), written)
+        write_durably(disk, directory, COMPACTED_NAME, packed_names(before.names), done)
     else:
         done(None)
 
@@ -298,32 +286,12 @@ def finish(disk: Disk, directory: str, ancestry: Ancestry, first: Segment, done:
         waiting -= 1
         failed = failed or error
         if not waiting:
-            _list(disk, directory, ancestry, done) if failed is None else done(failed)
+            then(lambda: write_durably(disk, directory, ANCESTORS_NAME, ancestry.packed(), done), done)(
+                failed
+            )
 
     disk.start_flush(first.file(), flushed)
     waiting += start_dir_chain(disk, directory, flushed)
-
-
-def _list(disk: Disk, directory: str, ancestry: Ancestry, done: Done) -> None:
-    path = f"{directory}/{ANCESTORS_NAME}"
-
-    def written(error: OSError | None) -> None:
-        file.close()
-        if error is None:
-            try:
-                disk.rename(path + TEMPORARY_SUFFIX, path)
-                disk.start_flush_dir(directory, done)
-                return
-            except OSError as failure:
-                error = failure
-        done(error)
-
-    try:
-        file = disk.open(path + TEMPORARY_SUFFIX, create=True)
-        file.pwritev((ancestry.packed(),), 0)
-        disk.start_flush(file, written)
-    except OSError as error:
-        done(error)
 
 
 def keep_partitions(segment: Segment, spans: Sequence[Span]) -> None:

@@ -36,7 +36,7 @@ from storage.log import checkpoint
 from storage.log.flush_round import FlushRound
 from storage.log.partition import PartitionLog
 from storage.log.replicated.ancestry import NONE, Ancestry
-from storage.log.replicated.range_chain import RangeChain, members_at_end, numbering_of
+from storage.log.replicated.range_chain import RangeChain, members_at_end
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.sealer import Sealer
 from storage.log.transactions import RangeTransactions
@@ -221,7 +221,6 @@ class ChainWriter(RangeChain, ABC):
         """Write entries of `term` to the active segment with one system call. Raises OSError."""
         segment = self._active
         numbering = segment.numbering
-        assert numbering is not None
         index = numbering.last_index
         start = position = segment.end
         sample_at = numbering.sample_at if term == numbering.sampled_term else start
@@ -348,7 +347,7 @@ class ChainWriter(RangeChain, ABC):
             removed.append(record)
             cut_at = record.position
         segment = self._active
-        numbering_of(segment).truncate(index)
+        segment.numbering.truncate(index)
         self._written_index = self.last_index
         segment.cut(cut_at, self.config)
         if self._round is not None:
@@ -364,7 +363,7 @@ class ChainWriter(RangeChain, ABC):
         parent, child = rolled.segments
         assert self._rolled[-1] is rolled
         assert self._active is child
-        if self._retired_at == numbering_of(parent).last_index:
+        if self._retired_at == parent.numbering.last_index:
             self._retired_at = 0
         self._rolled.pop()
         self._segments.pop()

@@ -11,17 +11,22 @@ a CRC.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 import msgpack
-from crc32c import crc32c
 
-from storage.io.disk import Disk, File
+from storage.io.disk import Disk
+from storage.io.small_files import (
+    read_file,
+    replace_file,
+    then,
+    with_crc,
+    without_crc,
+    write_anew,
+)
 from storage.segment.format import COMPACTED_NAME, TEMPORARY_SUFFIX, CorruptLog, unpack
 
 Done = Callable[[OSError | None], None]
-
-_CRC_BYTES: Final = 4
 
 
 class Compacted(NamedTuple):
@@ -75,23 +80,18 @@ def packed_names(names: Mapping[Slot, Compacted]) -> bytes:
 
 def packed(content: Any) -> bytes:
     """Encode `content` as msgpack, prefixed with its CRC."""
-    body: bytes = msgpack.packb(content)
-    return crc32c(body).to_bytes(_CRC_BYTES, "big") + body
+    return with_crc(msgpack.packb(content))
 
 
 def read_checked(disk: Disk, directory: str, name: str) -> Any:
     """Decode a file written with `packed`, or return None if it does not exist. Raises CorruptLog or OSError."""
     path = f"{directory}/{name}" if directory else name
-    if not disk.exists(path):
+    data = read_file(disk, path)
+    if data is None:
         return None
-    file = disk.open_readonly(path)
-    try:
-        data = file.pread(file.size(), 0)
-    finally:
-        file.close()
-    if len(data) <= _CRC_BYTES or crc32c(data[_CRC_BYTES:]) != int.from_bytes(data[:_CRC_BYTES], "big"):
+    if (body := without_crc(data)) is None:
         raise CorruptLog(path, 0, "this list of segments is damaged")
-    return unpack(data[_CRC_BYTES:])
+    return unpack(body)
 
 
 def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
@@ -99,14 +99,13 @@ def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: Do
 
     A failure does not affect the existing file.
     """
-    file = _open_aside(disk, directory, name)
+    file = write_anew(disk, f"{directory}/{name}{TEMPORARY_SUFFIX}", data)
 
     def flushed(error: OSError | None) -> None:
         file.close()
         done(error)
 
     try:
-        file.pwritev((data,), 0)
         disk.start_flush(file, flushed)
     except OSError:
         file.close()
@@ -123,6 +122,13 @@ def name_durably(disk: Disk, directory: str, name: str, done: Done) -> None:
     disk.start_flush_dir(directory, done)
 
 
+def write_durably(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
+    """Run `write_temporary` and then `name_durably`. Raises OSError."""
+    write_temporary(
+        disk, directory, name, data, then(lambda: name_durably(disk, directory, name, done), done)
+    )
+
+
 def write_names_now(disk: Disk, directory: str, names: Mapping[Slot, Compacted]) -> None:
     """Write `compacted`, or remove it if `names` is empty. Blocks; the caller flushes the directory. Raises
     OSError.
@@ -132,22 +138,4 @@ def write_names_now(disk: Disk, directory: str, names: Mapping[Slot, Compacted])
         if disk.exists(path):
             disk.remove(path)
         return
-    write_now(disk, directory, COMPACTED_NAME, packed_names(names))
-
-
-def write_now(disk: Disk, directory: str, name: str, data: bytes) -> None:
-    """Replace a file atomically. Blocks; the caller flushes the directory. Raises OSError."""
-    file = _open_aside(disk, directory, name)
-    try:
-        file.pwritev((data,), 0)
-        file.flush()
-    finally:
-        file.close()
-    disk.rename(f"{directory}/{name}{TEMPORARY_SUFFIX}", f"{directory}/{name}")
-
-
-def _open_aside(disk: Disk, directory: str, name: str) -> File:
-    path = f"{directory}/{name}{TEMPORARY_SUFFIX}"
-    if disk.exists(path):
-        disk.remove(path)  # left by an interrupted write
-    return disk.open(path, create=True)
+    replace_file(disk, path, packed_names(names), TEMPORARY_SUFFIX)

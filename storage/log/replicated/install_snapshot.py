@@ -22,16 +22,18 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from storage.io.disk import Disk, File
+from storage.io.small_files import (
+    replace_file,
+    then,
+)
 from storage.log.replicated.ancestry import NONE, Ancestry, check_copy, is_whole
 from storage.log.replicated.chain_writer import make_child
 from storage.log.replicated.compacted_names import (
     Compacted,
-    name_durably,
     packed,
     read_checked,
+    write_durably,
     write_names_now,
-    write_now,
-    write_temporary,
 )
 from storage.log.replicated.entry_reader import read_entries
 from storage.segment.cache import SegmentCache
@@ -174,8 +176,8 @@ class SnapshotStaging:
         is_it = (header.segment_id, header.generation) == file
         if (header.topic_id, header.first, header.last) != self._wanted or not is_it:
             raise CorruptLog(segment.path, 0, "the file belongs to another range or segment")
-        if segment.state != "SEALED" or numbering is None or header.numbered is None:
-            raise CorruptLog(segment.path, 0, "the file is not a sealed segment of a replicated range")
+        if segment.state != "SEALED":
+            raise CorruptLog(segment.path, 0, "the file is not a sealed segment")
         before = self._before
         if (
             self._packed is None
@@ -199,29 +201,13 @@ class SnapshotStaging:
         """
         disk, directory = self._disk, self._directory
 
-        def written(error: OSError | None) -> None:
-            if error is None:
-                try:
-                    name_durably(disk, directory, TAKING_OVER_NAME, done)
-                    return
-                except OSError as failure:
-                    error = failure
-            done(error)
-
-        def names_are_durable(error: OSError | None) -> None:
-            if error is None:
-                try:
-                    own = [file for file in self.chain if file not in self._ancestry.by_file]
-                    before = [file for file in self.chain if file in self._ancestry.by_file]
-                    content = packed([own, before, self._packed])
-                    write_temporary(disk, directory, TAKING_OVER_NAME, content, written)
-                    return
-                except OSError as failure:
-                    error = failure
-            done(error)
+        def write() -> None:
+            own = [file for file in self.chain if file not in self._ancestry.by_file]
+            before = [file for file in self.chain if file in self._ancestry.by_file]
+            write_durably(disk, directory, TAKING_OVER_NAME, packed([own, before, self._packed]), done)
 
         # Flush the copies' names first, so that a durable list never refers to a missing file.
-        disk.start_flush_dir(directory, names_are_durable)
+        disk.start_flush_dir(directory, then(write, done))
 
 
 def is_taking_over(disk: Disk, directory: str) -> bool:
@@ -277,7 +263,7 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
     }
     write_names_now(disk, directory, compacted)
     if chain.ancestry is not None:
-        write_now(disk, directory, ANCESTORS_NAME, chain.ancestry)
+        replace_file(disk, f"{directory}/{ANCESTORS_NAME}", chain.ancestry, TEMPORARY_SUFFIX)
     _make_child(disk, directory, *chain.own[-1], config)
     disk.flush_dir(directory)
     disk.remove(path)
@@ -290,7 +276,6 @@ def _make_child(disk: Disk, directory: str, last_id: int, generation: int, confi
     cache = SegmentCache()
     segment = Segment.open(disk, directory, last_id, cache, readonly=True, generation=generation)
     try:
-        assert segment.numbering is not None
         last = segment.numbering.last_index
         entry = read_entries(segment, last, last, 1)[0]
         roll = decode(entry.payload, entry.term)

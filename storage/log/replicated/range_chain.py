@@ -14,9 +14,8 @@ from storage.log.range_reader import RangeReader
 from storage.log.replicated.ancestry import Ancestry, Parent, Span
 from storage.log.replicated.compacted_names import Names, Slot
 from storage.log.replicated.entry_reader import read_entries
-from storage.segment.format import Numbered
 from storage.segment.layout import LogConfig, RangeIdentity
-from storage.segment.numbering import Entry, Numbering
+from storage.segment.numbering import Entry
 from storage.segment.segment_file import Segment
 
 
@@ -67,11 +66,11 @@ class RangeChain(RangeReader):
     @property
     def first_index(self) -> int:
         """The index of the first entry that can be read by Raft index."""
-        return numbering_of(self._numbered[0]).first_index
+        return self._numbered[0].numbering.first_index
 
     @property
     def last_index(self) -> int:
-        return numbering_of(self._active).last_index
+        return self._active.numbering.last_index
 
     @property
     def last_term(self) -> int:
@@ -84,9 +83,9 @@ class RangeChain(RangeReader):
     def term_at(self, index: int) -> int | None:
         """Return an entry's term, or None if it is not in the log. The term of `first_index - 1` is also known."""
         if index == self.first_index - 1:
-            return _header(self._numbered[0]).previous_term
+            return self._numbered[0].header.numbered.previous_term
         segment = self._segment_of(index)
-        return numbering_of(segment).term_at(index) if segment is not None else None
+        return segment.numbering.term_at(index) if segment is not None else None
 
     def entries(self, first: int, last: int, max_bytes: int, *, cached_only: bool = False) -> Sequence[Entry]:
         """Read entries from `first` to at most `last`: at least one, and more up to `max_bytes` of payload.
@@ -100,9 +99,9 @@ class RangeChain(RangeReader):
 
     def members_known(self) -> list[tuple[int, bytes]]:
         """Return (index, encoded membership) for the start of the log and for each later change, in order."""
-        known = [(self.first_index - 1, _header(self._numbered[0]).members)]
+        known = [(self.first_index - 1, self._numbered[0].header.numbered.members)]
         for segment in self._numbered:
-            known += numbering_of(segment).members
+            known += segment.numbering.members
         return known
 
     @property
@@ -130,7 +129,7 @@ class RangeChain(RangeReader):
 
     def parents_of(self, segment: Segment) -> tuple[int, ...]:
         """Return the ids of the segments that this one continues."""
-        is_first = _header(segment).first_index == 1 and not self.is_ancestor(segment)
+        is_first = segment.header.numbered.first_index == 1 and not self.is_ancestor(segment)
         return self.ancestry.lasts if is_first else segment.header.parents
 
     @property
@@ -155,7 +154,7 @@ class RangeChain(RangeReader):
         """Find the suffix of segments that Raft can use. It ends at a compacted one, which lacks entries."""
         self._numbered.clear()
         for segment in reversed(self._segments):
-            if segment.numbering is None or segment.generation or self.is_ancestor(segment):
+            if segment.generation or self.is_ancestor(segment):
                 break
             self._numbered.insert(0, segment)
 
@@ -183,22 +182,11 @@ class RangeChain(RangeReader):
         self._find_numbered()
 
 
-def numbering_of(segment: Segment) -> Numbering:
-    """Return the Raft index of a segment that compaction has not rewritten."""
-    assert segment.numbering is not None
-    return segment.numbering
-
-
 def members_at_end(segment: Segment) -> bytes:
     """Return the encoded membership after the segment's last entry."""
-    members = numbering_of(segment).members
-    return members[-1][1] if members else _header(segment).members
-
-
-def _header(segment: Segment) -> Numbered:
-    assert segment.header.numbered is not None
-    return segment.header.numbered
+    members = segment.numbering.members
+    return members[-1][1] if members else segment.header.numbered.members
 
 
 def _first_index(segment: Segment) -> int:
-    return numbering_of(segment).first_index
+    return segment.numbering.first_index

@@ -12,6 +12,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from storage.io.disk import Disk
+from storage.io.small_files import (
+    then,
+)
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Ancestry, Done, Parent
 from storage.segment.cache import SegmentCache
@@ -43,15 +46,7 @@ def make_child(disk: Disk, new: NewRange, parents: Iterable[Parent], config: Log
     """
     before = ancestry.of_child(parents, new.first, new.last)
 
-    def linked(error: OSError | None) -> None:
-        if error is None:
-            try:
-                complete_child(disk, new, before.ancestry, config, done)
-                return
-            except OSError as failure:
-                error = failure
-        done(error)
-
+    linked = then(lambda: complete_child(disk, new, before.ancestry, config, done), done)
     try:
         ancestry.begin(disk, new.directory)
         ancestry.link_all(disk, new.directory, before, linked)

@@ -37,7 +37,7 @@ def serves_compacted_segments_to_raft() -> Iterator[None]:
     """Raft reads its entries from segments that compaction has rewritten."""
 
     def all_of_them(chain: RangeChain) -> None:
-        chain._numbered[:] = [one for one in chain._segments if one.numbering is not None]
+        chain._numbered[:] = chain._segments
 
     with mock.patch.object(*fault_point("replica.segments-in-raft-log"), all_of_them):
         yield

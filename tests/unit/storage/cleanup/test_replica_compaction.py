@@ -339,7 +339,7 @@ def test_a_chain_whose_newest_segment_was_compacted_names_the_same_child() -> No
     source.settle()
     compact(source)
     assert source.replica.segments[2].header.generation == 1
-    assert source.replica.first_index == source.replica.active.header.numbered.first_index  # type: ignore[union-attr]
+    assert source.replica.first_index == source.replica.active.header.numbered.first_index
     aside = aside_of(target.disk)
     copy_sealed(source.replica, aside, target.disk)
     aside.name(lambda _: None)

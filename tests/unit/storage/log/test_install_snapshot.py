@@ -31,7 +31,7 @@ def drop_below(chain: Chain, index: int) -> SegmentDeleter:
     """Advance the log starts past entry `index`."""
     replica = chain.replica
     for segment in replica.segments:
-        if segment.numbering is not None and segment.numbering.last_index <= index:
+        if segment.numbering.last_index <= index:
             for partition, end in segment.end_offsets().items():
                 replica.partition(partition).advance_log_start(end)
     deleter = SegmentDeleter(chain.disk, chain.scheduler, replica)

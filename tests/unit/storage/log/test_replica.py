@@ -13,10 +13,10 @@ from storage.log.replicated.lost_positions import LostPositions
 from storage.log.replicated.replica import RangeReplica
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
-from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     MEMBERS_FLAG,
     Numbered,
+    UnknownFormat,
     control_entry_size,
     decode_control_entry,
     decode_header_block,
@@ -26,14 +26,12 @@ from storage.segment.format import (
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_BYTES, Entry, Numbering
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
 from storage.segment.scan import ControlEntry, Scanner
-from storage.segment.segment_file import Segment
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.range_model import make_batch
 from tests.unit.storage.replica_model import (
     FOLDER,
-    SMALL,
     TOPIC,
     ReplicaWorld,
     batch_entry,
@@ -102,9 +100,7 @@ def fill(rig: Rig, terms: list[int], *, partition: int = 0) -> None:
 # Encoding.
 
 
-def test_header_block_may_carry_raft_indexes() -> None:
-    plain = encode_header_block(TOPIC, 7, 0, 3, 2, 5, (9,))
-    assert decode_header_block(plain, "x").numbered is None
+def test_header_block_carries_raft_indexes() -> None:
     numbered = Numbered(1 << 40, 12, b"members")
     block = encode_header_block(TOPIC, 7, 0, 3, 2, 5, tuple(range(256)), numbered=numbered)
     found = decode_header_block(block, "x")
@@ -562,9 +558,7 @@ def test_replica_survives_leader_changes_and_torn_writes() -> None:
     assert counts["sealed"] > SEEDS // 4
 
 
-def test_segments_without_raft_indexes_still_open() -> None:
-    disk = SimDisk()
-    disk.replace("00000000000000000007.seg", encode_header_block(TOPIC, 7, 0, 3, 2, 5, (9,)) + bytes(4096))
-    segment = Segment.open(disk, "", 7, SegmentCache(), readonly=True)
-    assert segment.numbering is None
-    assert SMALL.segment_bytes == 4000
+def test_segments_without_raft_indexes_are_refused() -> None:
+    block = encode_header_block(TOPIC, 7, 0, 3, 2, 5, (9,), numbered=Numbered(0, 0, b""))
+    with pytest.raises(UnknownFormat, match="no Raft index"):
+        decode_header_block(block, "x")

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from storage.segment.cache import SegmentCache
-from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, CorruptLog, segment_name
+from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, LOG_START, CorruptLog, segment_name
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeIdentity
 from storage.segment.segment_file import PartitionIndex, Segment
 from tests.support.sim.disk import SimDisk
@@ -26,7 +26,7 @@ def make(
     if disk is None:
         disk = SimDisk()
         disk.make_dir("d")
-    segment = Segment.create(disk, IDENTITY, segment_id, (), 123, CONFIG, cache or SegmentCache())
+    segment = Segment.create(disk, IDENTITY, segment_id, (), 123, CONFIG, cache or SegmentCache(), LOG_START)
     return disk, segment
 
 

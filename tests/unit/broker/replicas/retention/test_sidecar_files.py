@@ -9,7 +9,7 @@ import pytest
 
 from storage.log.sealed import NotResolved, SealedSegment
 from storage.recovery.check import check_directory
-from storage.segment.format import CorruptLog, sidecar_name, sidecar_path
+from storage.segment.format import CorruptLog, segment_name, sidecar_path
 from storage.segment.sidecar import RANGES_PER_STEP, Aborted
 from tests.support.sim.admin import delete_records, delete_topic, run_iterations
 from tests.support.sim.disk import PowerCut
@@ -264,7 +264,7 @@ def test_startup_writes_missing_sidecars_and_removes_orphaned_ones() -> None:
     content = world.disk.content(second)
     world.disk.remove(first)
     folder = third.rpartition("/")[0]
-    orphan = f"{folder}/{sidecar_name(999)}"
+    orphan = f"{folder}/{sidecar_path(segment_name(999))}"
     world.disk.replace(orphan, content)
     world.disk.replace(second + ".tmp", content[:50])
     world.kill()
