@@ -9,7 +9,7 @@ from typing import Final, Literal
 from msgspec import Struct
 
 from broker.admin.client import AdminClient, survey
-from broker.monitoring.monitor import CHECK_INTERVAL_MS, is_leaderless
+from broker.health.monitor import CHECK_INTERVAL_MS, is_leaderless
 from broker.monitoring.problems import Kind, worst_first
 from wire.admin.cluster import Node, Range
 from wire.admin.inspection import DescribeNode, NodeStatus, Problem, Throughput

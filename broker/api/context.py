@@ -13,7 +13,7 @@ from uuid import UUID
 from broker.api.shard_calls import ShardCalls
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
-from broker.monitoring.monitor import Monitor
+from broker.health.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.replicas.retention.log_starts import LogStarts

@@ -19,7 +19,6 @@ from broker.app.cluster_membership import ClusterMembership
 from broker.app.leaderships import Leaderships
 from broker.app.lost_state import LostState
 from broker.app.metadata_leader import MetadataLeader
-from broker.app.probes import ClusterProbe
 from broker.app.request_router import RequestRouter
 from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
@@ -32,13 +31,14 @@ from broker.coordinator.range_term import ShardHost
 from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
 from broker.coordinator.totals import ShardTotals
+from broker.health.monitor import Monitor
+from broker.health.probe import Probe
 from broker.metadata.cluster_view import NO_NODE, Broker
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_registry import is_removed
-from broker.monitoring.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
@@ -289,7 +289,7 @@ class ClusterNode:
             self.topics,
             self.cleanup,
             self.log_starts,
-            cluster_id=self._cluster_id,
+            cluster_id=self.cluster_id,
             send=self._send_to_controller,
             controller_store=self._controller_store,
         )
@@ -363,12 +363,12 @@ class ClusterNode:
             end=self._stop_serving,
         )
         self._has_caught_up = False
-        self._probe = ClusterProbe(self)
+        self._probe = Probe(self, scheduler)
         self.shard_services = NodeServices(
             settings=self._settings.settings,
             topics=self.topics,
             cluster=self.view,
-            cluster_id=self._cluster_id,
+            cluster_id=self.cluster_id,
             topic_access=self.access.authorizer,
             new_uuid=new_uuid,
             rpc=self.rpc,
@@ -394,7 +394,7 @@ class ClusterNode:
             self.topics,
             self.view,
             relay,
-            self._cluster_id,
+            self.cluster_id,
             self.log_starts,
             self.transactions.participants,
             self.transactions.read_barrier,
@@ -625,7 +625,7 @@ class ClusterNode:
         self.leaderships.changed([group])
         self._reconciles.wake()
 
-    def _cluster_id(self) -> str:
+    def cluster_id(self) -> str:
         record = self.metadata.view.get(keys.NODE)
         return str(record.value["cluster_id"]) if record is not None else ""
 

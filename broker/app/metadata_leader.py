@@ -45,12 +45,9 @@ class MetadataLeader:
         self._serve = serve
         self._end = end
         self._term_tasks: TermTasks | None = None
-        self.controller: Controller | None = None
-        """Set as soon as the controller is loaded, which is before it serves."""
 
     def lead(self, store: MetaStore, term: int) -> None:
         term_tasks = self._term_tasks = TermTasks(self._scheduler)
-        term_tasks.release()
         self._lead_all(store, term, term_tasks)
 
     def _lead_all(self, store: MetaStore, term: int, term_tasks: TermTasks) -> None:
@@ -65,7 +62,6 @@ class MetadataLeader:
             term_tasks.end()
             self._term_tasks = None
             return
-        self.controller = controller
         store.when_durable(
             controller.taken_over_lsn, lambda error: self._on_loaded(controller, term_tasks, error)
         )
@@ -78,4 +74,4 @@ class MetadataLeader:
         if self._term_tasks is not None:
             self._end(self._term_tasks)
             self._term_tasks.end()
-            self._term_tasks = self.controller = None
+            self._term_tasks = None

@@ -7,9 +7,9 @@ import socket
 from functools import partial
 
 from broker.app.security import NodeSecurity
+from broker.health.monitor import DiskSpace, Monitor
 from broker.http.context import HttpContext, OpenTunnel
 from broker.http.listener import AdminListener
-from broker.monitoring.monitor import DiskSpace, Monitor
 from broker.net.server import Server
 from storage.io.real_disk import RealDisk
 

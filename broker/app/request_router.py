@@ -32,8 +32,8 @@ from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
+from broker.health.monitor import Monitor
 from broker.metadata.cluster_view import NO_NODE
-from broker.monitoring.monitor import Monitor
 from broker.net.call import Call, Steps
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget

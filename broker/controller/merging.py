@@ -13,7 +13,7 @@ from typing import Final
 from broker.controller import merges
 from broker.controller.merges import MergeRecord, NotNow, PlacementError
 from broker.metadata.placement import Move, NodeView
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, stored_ranges
 from broker.replicas.topics import RangeTopics
 from storage.io.clock import Scheduler
 from txn import keys
@@ -120,15 +120,10 @@ class Merging:
     def parents(self, topic: str, merge: MergeRecord) -> dict[int, RangeRecord]:
         """Return the ranges that overlap the merge, including uncommitted changes to their records."""
         named = self._topics.get(topic)
-        found: dict[int, RangeRecord] = {}
         if named is None or named.id.bytes != merge.topic_id:
-            return found
-        for group, _ in named.groups:
-            record = self._store.get(keys.replicated_range(group))
-            one = RangeRecord.of(record.value) if record is not None else None
-            if one is not None and one.first <= merge.last and one.last >= merge.first:
-                found[group] = one
-        return found
+            return {}
+        ranges = stored_ranges(self._store, named.groups).items()
+        return {group: one for group, one in ranges if one.first <= merge.last and one.last >= merge.first}
 
     # Reconciliation.
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Final, Protocol
 
-from broker.metadata.node_registry import NodeRecord, NodeState, views
+from broker.metadata.node_registry import NodeRecord, views
 from broker.metadata.placement import Move, NodeView, Plan, Policy, RangeView, decide
 from storage.io.clock import Periodic, Scheduler
 
@@ -28,10 +28,6 @@ MAX_PASS_INTERVAL_MS: Final = 5_000
 class PlacementContext(Protocol):
     """What the driver needs from its node. No method blocks."""
 
-    def in_charge(self) -> bool:
-        """Return whether this node is the controller."""
-        ...
-
     def nodes(self) -> Mapping[int, NodeRecord]: ...
 
     def down_nodes(self) -> Collection[int]: ...
@@ -42,10 +38,6 @@ class PlacementContext(Protocol):
 
     def order(self, move: Move) -> None:
         """Start a move. If it is lost or refused, a later pass finds it undone."""
-        ...
-
-    def emptied(self, node: int) -> None:
-        """Report that a leaving node holds no replicas any more."""
         ...
 
 
@@ -77,12 +69,9 @@ class PlacementDriver:
         self._settled_inputs: tuple[list[NodeView], Policy] | None = None
         """With `_settled_ranges`: the last state that needs no move, now or after any cooldown."""
         self._next_pass_ms = 0
-        self._periodic = Periodic(scheduler, interval_ms, self._tick)
+        Periodic(scheduler, interval_ms, self._tick)
         self.plan = Plan()
         """The plan of the last pass, for operators."""
-
-    def close(self) -> None:
-        self._periodic.close()
 
     def _tick(self) -> None:
         began_ms = self._scheduler.monotonic_ms()
@@ -93,13 +82,6 @@ class PlacementDriver:
 
     def reconcile(self) -> None:
         """Run one pass. May also be called when something has changed."""
-        if not self._context.in_charge():
-            # A later term as controller must not start from stale state.
-            self._ordered.clear()
-            self._were_down.clear()
-            self._settled_ranges = None
-            self.plan = Plan()
-            return
         nodes, ranges = self._context.nodes(), self._context.ranges()
         node_views, policy = self._views(nodes), self._policy()
         if ranges is self._settled_ranges and (node_views, policy) == self._settled_inputs:
@@ -111,11 +93,6 @@ class PlacementDriver:
                 log.info("placement: %s", move)
         self.plan = plan
         self._carry_out(plan)
-        for node, record in nodes.items():
-            if record.node_state is NodeState.LEAVING and not any(
-                node in one.replicas or node in one.learners for one in ranges
-            ):
-                self._context.emptied(node)
 
     def _decide(self, nodes: list[NodeView], ranges: Sequence[RangeView], policy: Policy) -> Plan:
         plan = decide(nodes, ranges, policy, self._scheduler.now_ms())

@@ -60,9 +60,6 @@ class RangePlacement:
         leader_moves = min(max(len(self._ranges) // 50, Policy().max_leader_moves), MAX_LEADER_MOVES)
         return Policy(max_leader_moves=leader_moves, max_replica_moves=REPLICA_MOVES)
 
-    def in_charge(self) -> bool:
-        return True
-
     def nodes(self) -> Mapping[int, NodeRecord]:
         return self._registry.all()
 
@@ -96,6 +93,3 @@ class RangePlacement:
         leader = self._view.leader_of(group)
         if leader is not None:
             self._transfer_leadership(leader, group, target)
-
-    def emptied(self, node: int) -> None:
-        """Do nothing: `MemberChanges` marks the node as removed."""

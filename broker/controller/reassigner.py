@@ -18,7 +18,7 @@ from broker.metadata import reassignments, succession
 from broker.metadata.layout_policy import Arranged
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, stored_ranges
 from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from txn import keys
@@ -72,7 +72,7 @@ class Reassigner:
         if record is None or record.value["id"] != topic.id.bytes:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
             return
-        ranges, before = self._ranges(topic), self._pending(topic)
+        ranges, before = stored_ranges(self._store, topic.groups), self._pending(topic)
         pending, staying = reassignments.requested(before, ranges, targets)
         needed = reassignments.range_count(pending, ranges.values())
         limit = self._topics.config.limits.ranges_per_topic
@@ -101,7 +101,7 @@ class Reassigner:
         if record is None or record.value["id"] != topic.id.bytes:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
             return
-        ranges = self._ranges(topic)
+        ranges = stored_ranges(self._store, topic.groups)
         if (
             self._pending(topic)
             or self._store.get(keys.merge(topic.name)) is not None
@@ -130,7 +130,7 @@ class Reassigner:
     def reassignments(self, topic: ReplicatedTopic) -> list[Progress]:
         """Return the topic's pending reassignments in partition order."""
         pending = self._pending(topic)
-        ranges = self._ranges(topic) if pending else {}
+        ranges = stored_ranges(self._store, topic.groups) if pending else {}
         return [
             reassignments.progress(one, record)
             for one in pending
@@ -170,14 +170,6 @@ class Reassigner:
     def _committed_ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
         return {group: self._topics.ranges[group] for group, _ in topic.groups}
 
-    def _ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
-        """Return the topic's ranges, including uncommitted changes to their records."""
-        return {
-            group: RangeRecord.of(found.value)
-            for group, _ in topic.groups
-            if (found := self._store.get(keys.replicated_range(group))) is not None
-        }
-
     # Reconciliation.
 
     def reconcile(self) -> None:
@@ -201,7 +193,7 @@ class Reassigner:
     def _reconcile_topic(
         self, topic: ReplicatedTopic, pending: list[Reassignment], members: set[int], up: set[int]
     ) -> None:
-        ranges, committed = self._ranges(topic), self._committed_ranges(topic)
+        ranges, committed = stored_ranges(self._store, topic.groups), self._committed_ranges(topic)
         remaining = []
         split_at: set[int] = set()
         for one in pending:

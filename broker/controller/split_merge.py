@@ -20,7 +20,7 @@ from broker.controller.merges import NotNow
 from broker.controller.merging import Merging
 from broker.metadata import succession
 from broker.metadata.layout_policy import Arranged
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, stored_range, stored_ranges
 from broker.metadata.storage_errors import storage_error
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.leader_client import LeaderClient
@@ -122,19 +122,6 @@ class SplitMergeController:
         """Return the name of a topic that is being merged, or an empty string."""
         return next((topic for topic, _ in self._merging.under_way()), "")
 
-    def _ranges(self, topic: ReplicatedTopic) -> Parents:
-        """Return the topic's current ranges in partition order, including uncommitted changes to their records."""
-        found: Parents = {}
-        for group, _ in topic.groups:
-            record = self._record(group)
-            if record is not None:
-                found[group] = record
-        return found
-
-    def _record(self, group: int) -> RangeRecord | None:
-        found = self._store.get(keys.replicated_range(group))
-        return RangeRecord.of(found.value) if found is not None else None
-
     def _cancel_conflicting_merge(self, topic: ReplicatedTopic, at: Sequence[int]) -> None:
         merge = self._merging.of(topic.name)
         within = [one for one in at if merge is not None and merge.first < one <= merge.last]
@@ -152,7 +139,7 @@ class SplitMergeController:
         self._cancel_conflicting_merge(topic, at)
         changed = False
         while True:
-            ranges = self._ranges(topic)
+            ranges = stored_ranges(self._store, topic.groups)
             to_split = [
                 group
                 for group, record in ranges.items()
@@ -204,7 +191,7 @@ class SplitMergeController:
 
     def _parents_at_rest(self, topic: ReplicatedTopic, first: int, last: int) -> Parents | None:
         """Return the ranges of partitions `first` to `last`, or None while one of them is being changed."""
-        ranges = self._ranges(topic)
+        ranges = stored_ranges(self._store, topic.groups)
         if not ranges:
             return None  # the topic is being deleted
         parents = {
@@ -284,7 +271,9 @@ class SplitMergeController:
                 changes.setdefault(told.becomes, {})[group] = told
         for parents in changes.values():
             leader_statuses = {group: led for group in parents if (led := self._led(group)) is not None}
-            newest = {group: record for group in parents if (record := self._record(group)) is not None}
+            newest = {
+                group: record for group in parents if (record := stored_range(self._store, group)) is not None
+            }
             if newest.keys() != parents.keys() or any(one.retired for one in newest.values()):
                 continue
             if all(
@@ -305,7 +294,7 @@ class SplitMergeController:
     def _delete_parents(self) -> None:
         """Delete the records of retired ranges that are no longer needed."""
         for group, record in self._changing():
-            if not record.retired or self._record(group) is None:
+            if not record.retired or stored_range(self._store, group) is None:
                 continue
             leader_statuses = {child: self._led(child) for child, _, _ in record.becomes}
             if succession.is_over(record, self._topics.ranges, leader_statuses):

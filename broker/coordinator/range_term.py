@@ -93,7 +93,6 @@ class RangeTerm:
         self._queue = sorted(self.loading)
         self._queued = Signal()
         self._tasks = TermTasks(scheduler)
-        self._tasks.release()
         self.trimmer = Trimmer(self._tasks, self.stores.values)
         self._tasks.call_soon(lambda: self._tasks.spawn(self._run()))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from broker.monitoring.monitor import Monitor
+from broker.health.monitor import Monitor
 from broker.net.forwarding_client import Tunnel
 from broker.net.listener import ListenerSecurity
 from broker.net.server import Server

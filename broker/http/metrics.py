@@ -101,7 +101,7 @@ class Exporter:
     def _node(self, status: NodeStatus) -> Families:
         problems = Counter(problem.kind for problem in status.problems)
         unreachable = sum(node.away for node in status.nodes)
-        elections = self._context.monitor.probe.elections_won()
+        elections = self._context.monitor.probe.elections
         yield "node_info", {(status.cluster_id, str(status.node_id), self._version): 1}
         yield "ready", status.ready
         yield "problems", {(kind.label, kind.value.severity): problems[kind.label] for kind in Kind}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import asdict, dataclass
 from typing import Any, Final
 from uuid import UUID
@@ -11,6 +11,7 @@ from broker.config.topic_names import SHARDS_TOPIC
 from raftish.core import membership
 from raftish.core.membership import Membership
 from txn import keys
+from txn.store import MetaStore
 
 FIRST_GROUP: Final = 16
 """The lowest Raft group id of a range. Lower ids are reserved, for example for the metadata group."""
@@ -105,6 +106,17 @@ class RangeRecord:
     def members(self) -> bytes:
         """The initial membership, encoded for the header of the first segment."""
         return membership.encode(Membership(frozenset(self.founders)))
+
+
+def stored_range(store: MetaStore, group: int) -> RangeRecord | None:
+    """Return the range's latest record. On the controller it may be uncommitted."""
+    found = store.get(keys.replicated_range(group))
+    return RangeRecord.of(found.value) if found is not None else None
+
+
+def stored_ranges(store: MetaStore, groups: Iterable[tuple[int, int]]) -> dict[int, RangeRecord]:
+    """Return the `stored_range` of each of a topic's `groups` that still has one, in partition order."""
+    return {group: record for group, _ in groups if (record := stored_range(store, group)) is not None}
 
 
 def _frozen(value: Any) -> Any:

@@ -9,7 +9,6 @@ from uuid import UUID
 from broker.metadata.topic import TopicView
 from broker.peers.ranges import CommitManifest
 from storage.cleanup.log import CleanupLog
-from storage.segment.format import CorruptLog
 from storage.tiered.jobs import Bucket, Description, Failure
 from txn.store import MetaStore
 from wire.errors import KafkaError
@@ -30,6 +29,11 @@ class Workers(Protocol):
 class Engine(Protocol):
     """The local logs and the metadata store."""
 
+    commit: Callable[[CommitManifest], None]
+    """Has `records.commit` applied to the metadata store. The request may be lost."""
+    controller_store: Callable[[], MetaStore | None]
+    """Returns the writable metadata store if this node is the controller."""
+
     def topic(self, topic_id: UUID) -> TopicView | None: ...
 
     def describe(self, topic: Any) -> Description: ...
@@ -37,16 +41,7 @@ class Engine(Protocol):
     def led_logs(self, topic: Any) -> Iterable[CleanupLog]:
         """Return the topic's logs that this node leads."""
 
-    def commit(self, request: CommitManifest) -> None:
-        """Have `records.commit` applied to the metadata store. The request may be lost."""
-
     def move_local_starts(
         self, topic: Any, offsets: Mapping[int, int], done: Callable[[KafkaError | None], None]
     ) -> None:
         """Raise the local log start offsets, so that all replicas delete their copies of uploaded records."""
-
-    def report_damage(self, log: Any, damage: CorruptLog) -> None:
-        """An upload found that one of the log's files is damaged."""
-
-    def controller_store(self) -> MetaStore | None:
-        """Return the writable metadata store if this node is the controller."""

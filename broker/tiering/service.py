@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import TypeVar
+from collections.abc import Callable, Iterator, Mapping
+from typing import NamedTuple, TypeVar
 from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
-from broker.monitoring.probe import TieringStats
 from broker.monitoring.problems import Finding, Kind
 from broker.tiering import planning
 from broker.tiering.catalog import Catalog
@@ -19,6 +18,19 @@ from storage.io.clock import Scheduler
 from storage.tiered.jobs import Bucket, Failure
 
 T = TypeVar("T")
+
+
+class TieringStats(NamedTuple):
+    """Tiered storage on one node. The mappings are by topic, and cover the partitions that the node leads."""
+
+    remote_bytes: Mapping[str, int]
+    backlog_bytes: Mapping[str, int]
+    uploaded_segments: int
+    uploaded_bytes: int
+    downloaded_bytes: int
+    cached_bytes: int
+    write_errors: int
+    read_errors: int
 
 
 class _NoStore:

@@ -134,7 +134,8 @@ class Uploader:
                     except _JobFailed as failed:
                         self._back_off(progress, failed)
                         if failed.failure.damage is not None:
-                            self._engine.report_damage(log, CorruptLog(*failed.failure.damage))
+                            # The replica is rebuilt from its peers, and the next leader uploads its own copy.
+                            log.replica.mark_damaged(CorruptLog(*failed.failure.damage))
             await next_iteration(self._scheduler)
         self._progress = {directory: one for directory, one in self._progress.items() if directory in led}
         if self._is_due(self._deletions.retry_ms):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, TypeVar
 
 from storage.cleanup.compaction_job import BadBatch, Job, Outcome, Worker
 from storage.cleanup.log import CleanupLog
@@ -18,40 +18,32 @@ logger = logging.getLogger("sealog")
 SEAL_DELAY_MS: Final = 1_000
 """How long after rolling a segment the cleaner looks for work again, instead of waiting a whole interval."""
 
+
 Log = TypeVar("Log", bound=CleanupLog)
 
 
-class Publisher(Protocol[Log]):
-    """How new files replace old ones."""
-
-    def logs(self) -> Iterable[Log]:
-        """Return all logs on this node."""
-
-    def begin(self, log: Log) -> None:
-        """A job starts. Either `abandon` or `publish` follows."""
-
-    def abandon(self, log: Log) -> None:
-        """The job has no result."""
-
-    def publish(self, log: Log, job: Job, outcome: Outcome, done: Callable[[Exception | None], None]) -> None:
-        """Switch readers to the new files and remove the old ones. `done` is always called, also for a closed log."""
-
-
 class Cleaner(Generic[Log]):
-    """Looks for work every `interval_ms`, and again as soon as a job ends."""
+    """Looks for work every `interval_ms`, and again as soon as a job ends.
+
+    Args:
+        logs: Returns the logs that may have work.
+        on_rewritten: Called with a log whose files a job may have replaced.
+    """
 
     def __init__(
         self,
         scheduler: Scheduler,
         worker: Worker,
-        publisher: Publisher[Log],
+        logs: Callable[[], Iterable[Log]],
+        on_rewritten: Callable[[Log], None],
         *,
         interval_ms: int,
         limits: JobLimits,
     ) -> None:
         self._scheduler = scheduler
         self._worker = worker
-        self._publisher = publisher
+        self._logs = logs
+        self._on_rewritten = on_rewritten
         self._limits = limits
         self._is_running = self._is_closed = False
         # The following are keyed by the log's directory.
@@ -77,7 +69,7 @@ class Cleaner(Generic[Log]):
 
     def _sweep(self) -> None:
         self._resting.clear()
-        logs = {log.directory: log for log in self._publisher.logs()}
+        logs = {log.directory: log for log in self._logs()}
         for known in (self._last_turns, self._bad_batches, self._failures):
             for directory in known.keys() - logs.keys():
                 del known[directory]
@@ -92,7 +84,7 @@ class Cleaner(Generic[Log]):
         if self._is_running or self._is_closed:
             return
         now_ms = self._scheduler.now_ms()
-        for log in sorted(self._publisher.logs(), key=lambda log: self._last_turns.get(log.directory, 0)):
+        for log in sorted(self._logs(), key=lambda log: self._last_turns.get(log.directory, 0)):
             if log.directory in self._resting or not log.may_rewrite:
                 continue
             plan = plan_job(log, now_ms, limits=self._limits, bad_offsets=self._bad_offsets(log))
@@ -103,7 +95,7 @@ class Cleaner(Generic[Log]):
             self._is_running = True
             self._turn += 1
             self._last_turns[log.directory] = self._turn
-            self._publisher.begin(log)
+            log.compaction.begin()
             self._worker.run(plan.job, partial(self._worked, log, plan.job))
             return
 
@@ -119,15 +111,21 @@ class Cleaner(Generic[Log]):
         if self._is_closed:
             return
         if isinstance(result, str) or not log.is_open:
-            self._publisher.abandon(log)
+            if log.compaction.is_working:
+                log.compaction.give_up()
             self._end(log, result if isinstance(result, str) else None, rest=True)
             return
         for batch in result.bad_batches:
             logger.error("%s", _describe(log.topic, batch))
             self._bad_batches.setdefault(log.directory, (log.topic, {}))[1][batch.partition] = batch
-        self._publisher.publish(log, job, result, partial(self._published, log, result))
+        if log.compaction.is_working:
+            joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if result.joined else []
+            log.compaction.adopt(result.segments, partial(self._published, log, result), joined=joined)
+        else:
+            self._end(log, f"{log.directory} was closed during the job", rest=True)
 
     def _published(self, log: Log, outcome: Outcome, error: Exception | None) -> None:
+        self._on_rewritten(log)
         if error is not None:
             self._end(log, str(error), rest=True)
             return

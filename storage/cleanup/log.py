@@ -10,10 +10,12 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Final, NamedTuple
 from uuid import UUID
 
 from storage.cleanup.policy import CleanupPolicy
+from storage.cleanup.replica_compaction import Generations, ReplicaCompaction
 from storage.log.partition import PartitionLog
 from storage.log.replicated.compacted_names import Compacted
 from storage.segment.segment_file import PartitionIndex, Segment
@@ -31,12 +33,14 @@ class ActiveSegment(NamedTuple):
 
 
 class CleanupLog(ABC):
-    """The segments in one directory, and the state of the partitions that they hold."""
+    """A replica's segments and partitions. The subclass adds what only the node knows, such as the settings."""
 
-    def __init__(self, topic: str, topic_id: UUID, directory: str) -> None:
+    def __init__(self, topic: str, topic_id: UUID, compaction: ReplicaCompaction) -> None:
         self.topic = topic
         self.topic_id = topic_id
-        self.directory = directory
+        self.compaction = compaction
+        self.replica = compaction.replica
+        self.directory = self.replica.directory
 
     @property
     @abstractmethod
@@ -53,11 +57,11 @@ class CleanupLog(ABC):
 
     # Partitions.
 
-    @abstractmethod
-    def partition_numbers(self) -> range: ...
+    def partition_numbers(self) -> range:
+        return range(self.replica.first, self.replica.last + 1)
 
-    @abstractmethod
-    def partition(self, number: int) -> PartitionLog: ...
+    def partition(self, number: int) -> PartitionLog:
+        return self.replica.partition(number)
 
     @abstractmethod
     def last_stable_offset(self, number: int) -> int: ...
@@ -66,39 +70,49 @@ class CleanupLog(ABC):
         """Return the offset below which every transaction's outcome is final."""
         return self.last_stable_offset(number)
 
+    @abstractmethod
     def has_older_remote_records(self, number: int) -> bool:
         """Whether the partition's log begins in tiered storage, before the local log."""
-        return False
 
     # Segments.
 
-    @abstractmethod
     def segments(self) -> Sequence[Segment]:
         """Return all segments, parents before children."""
+        return self.replica.segments
 
     @abstractmethod
     def active_segments(self) -> Sequence[ActiveSegment]:
         """Return the segments that this node may roll. A follower has none."""
 
-    @abstractmethod
     def compaction_states(self) -> Mapping[Segment, Compacted]:
         """Return what cleanup jobs have recorded. A segment that no job has seen may be absent."""
+        names = self.replica.names
+        slots = ((segment, self.replica.slot_of(segment)) for segment in self.replica.segments)
+        return {segment: names[slot] for segment, slot in slots if slot in names}
 
-    @abstractmethod
     def join_parents(self) -> Mapping[Segment, Segment]:
         """Map each segment that directly continues another one, with the same partitions, to that one."""
+        replica = self.replica
+        return {
+            segment: parent
+            for parent, segment in pairwise(replica.segments)
+            if segment.header.parents == (parent.segment_id,)
+            and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
+            and replica.spans_of(segment) == replica.spans_of(parent)
+        }
 
-    @abstractmethod
     def next_generations(self, segments: Sequence[Segment]) -> list[int]:
         """Return an unused generation number for a new file of each segment."""
+        generations = Generations(self.replica)
+        return [generations.next(segment.segment_id) for segment in segments]
 
+    @abstractmethod
     def pinned_segments(self) -> set[Segment]:
         """Return the sealed segments that must not be rewritten now."""
-        return set()
 
     def is_ancestor(self, segment: Segment) -> bool:
         """Whether the segment is a hard link inherited from a split or merge, of which only some partitions count."""
-        return False
+        return self.replica.is_ancestor(segment)
 
     # Derived state.
 

@@ -9,6 +9,7 @@ from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.admin.hidden_names import shown_range
 from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.controller.controller import Controller
+from broker.health.probe import default_records, describe_nodes, describe_range
 from broker.metadata import node_registry
 from broker.metadata.cluster_view import NO_NODE, RangeStatus, on_listener
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
@@ -113,7 +114,7 @@ def _plan(node: Controller, statuses: Sequence[RangeStatus], nodes: dict[int, No
 def _status(node: Controller, view: RangesView, call: Call) -> messages.Response:
     listener, ranges = call.caller.listener, _shown_ranges(node, call)
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
-    nodes = _default_records(view) | registry.all()
+    nodes = default_records(view) | registry.all()
     if listener != DEFAULT_LISTENER:
         # The records hold the default listener's addresses, which this client may be unable to use.
         addresses = {
@@ -127,48 +128,6 @@ def _status(node: Controller, view: RangesView, call: Call) -> messages.Response
         nodes=tuple(describe_nodes(view, registry)),
         ranges=tuple(describe_range(one) for one in ranges),
         plan=_plan(node, ranges, nodes),
-    )
-
-
-def _default_records(view: RangesView) -> dict[int, NodeRecord]:
-    """Return default records for the nodes in the view, which the registry may not contain."""
-    holders = {node for one in view.ranges() for node in one.replicas}
-    found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
-    for one in view.brokers():
-        found[one.id] = NodeRecord(NodeState.UP.value, join_address(one.host, one.port), rack=one.rack or "")
-    return found
-
-
-def describe_nodes(view: RangesView, registry: NodeRegistry) -> list[messages.Node]:
-    """The cluster's members, including those that are not in the registry yet."""
-    nodes, away = _default_records(view) | registry.all(), view.down_nodes()
-    return [
-        messages.Node(
-            id=number,
-            address=one.address,
-            peer=one.peer,
-            rack=one.rack,
-            state=one.state,
-            away=number in away,
-            dead=one.dead and number in away,
-            since_ms=one.since_ms,
-        )
-        for number, one in sorted(nodes.items())
-        if one.node_state is not NodeState.REMOVED
-    ]
-
-
-def describe_range(one: RangeStatus) -> messages.Range:
-    """The wire form of a range's status."""
-    return messages.Range(
-        name=one.name,
-        replicas=one.replicas,
-        leader=one.leader,
-        epoch=one.epoch,
-        learners=one.learners,
-        lag=dict(one.lag),
-        out_of_sync=tuple(sorted(one.out_of_sync)),
-        wanted=one.wanted,
     )
 
 

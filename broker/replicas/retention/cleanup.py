@@ -8,7 +8,6 @@ own pace. Replicas need not agree on that, because none removes a record that re
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -18,7 +17,7 @@ from broker.replicas.retention.cleanup_log import ReplicaLog
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from storage.cleanup.cleaner import Cleaner
-from storage.cleanup.compaction_job import Job, Outcome, Worker
+from storage.cleanup.compaction_job import Worker
 from storage.cleanup.log_start_files import LogStartFiles
 from storage.cleanup.planner import JobLimits, has_candidates
 from storage.cleanup.retention import (
@@ -41,7 +40,7 @@ RANGES_PER_ITERATION: Final = 200
 
 
 class ReplicaCleanup:
-    """Starts on construction and runs until `close`. It is also the `Publisher` of its `Cleaner`."""
+    """Starts on construction and runs until `close`."""
 
     def __init__(
         self,
@@ -72,7 +71,8 @@ class ReplicaCleanup:
         self.cleaner: Cleaner[ReplicaLog] = Cleaner(
             scheduler,
             worker,
-            self,
+            self._cleanable_logs,
+            lambda log: self.changed(log.hosted.number),
             interval_ms=config.compaction_interval_ms,
             limits=JobLimits(config.limits.compaction_keys, config.disk_reserve_bytes),
         )
@@ -154,40 +154,19 @@ class ReplicaCleanup:
         if log.is_open and not roll_old_segments(log, self._scheduler.now_ms()):
             roll_expired_segments(log)
 
-    # The `Publisher` interface.
+    # Compaction.
 
-    def logs(self) -> Iterator[ReplicaLog]:
+    def _cleanable_logs(self) -> list[ReplicaLog]:
         """Return only the logs that the cleaner may have work for."""
         logs = []
         groups, self._cleanable = self._cleanable.union(self._changed()), set()
         for group in sorted(groups):
-            hosted = self._replica_manager.hosted.get(group)
-            log = self._log_of(hosted) if hosted is not None else None
+            log = self.log_of_group(group)
             if log is not None and self._needs_cleaner(log):
                 logs.append(log)
                 self._cleanable.add(group)
-        return iter(logs)
+        return logs
 
     def _needs_cleaner(self, log: ReplicaLog) -> bool:
         next_sweep_ms = self._scheduler.now_ms() + self._topics.config.retention_check_interval_ms
         return has_candidates(log) or bool(old_segments(log, next_sweep_ms))
-
-    def begin(self, log: ReplicaLog) -> None:
-        log.compaction.begin()
-
-    def abandon(self, log: ReplicaLog) -> None:
-        if log.compaction.is_working:
-            log.compaction.give_up()
-
-    def publish(
-        self, log: ReplicaLog, job: Job, outcome: Outcome, done: Callable[[Exception | None], None]
-    ) -> None:
-        def adopted(error: Exception | None) -> None:
-            self.changed(log.hosted.number)
-            done(error)
-
-        if not log.compaction.is_working:
-            done(OSError(f"{log.directory} was closed during the job"))
-            return
-        joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if outcome.joined else []
-        log.compaction.adopt(outcome.segments, adopted, joined=joined)

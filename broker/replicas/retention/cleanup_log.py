@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import pairwise
+from collections.abc import Sequence
 
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
@@ -11,9 +10,6 @@ from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.core.progress import Stage as Sending
 from storage.cleanup.log import ActiveSegment, CleanupLog
 from storage.cleanup.policy import CleanupPolicy
-from storage.cleanup.replica_compaction import Generations
-from storage.log.partition import PartitionLog
-from storage.log.replicated.compacted_names import Compacted
 from storage.segment.segment_file import Segment
 
 
@@ -30,9 +26,7 @@ class ReplicaLog(CleanupLog):
         assert hosted.compaction is not None
         self.hosted = hosted
         self.owner = topic
-        self.compaction = hosted.compaction
-        self.replica = hosted.compaction.replica
-        super().__init__(topic.name, topic.id, self.replica.directory)
+        super().__init__(topic.name, topic.id, hosted.compaction)
         self._replica_manager = replica_manager
         self._topics = topics
 
@@ -68,12 +62,6 @@ class ReplicaLog(CleanupLog):
     def policy(self) -> CleanupPolicy:
         return self.owner.rules.cleanup
 
-    def partition_numbers(self) -> range:
-        return range(self.replica.first, self.replica.last + 1)
-
-    def partition(self, number: int) -> PartitionLog:
-        return self.replica.partition(number)
-
     def last_stable_offset(self, number: int) -> int:
         return self.owner.partitions[number].last_stable_offset
 
@@ -81,30 +69,8 @@ class ReplicaLog(CleanupLog):
         partition = self.owner.partitions[number]
         return partition.earliest_offset < partition.log_start_offset
 
-    def segments(self) -> Sequence[Segment]:
-        return self.replica.segments
-
     def active_segments(self) -> Sequence[ActiveSegment]:
         return [ActiveSegment(self.replica.active, self.replica.roll)] if self.leads else []
-
-    def compaction_states(self) -> Mapping[Segment, Compacted]:
-        names = self.replica.names
-        slots = ((segment, self.replica.slot_of(segment)) for segment in self.replica.segments)
-        return {segment: names[slot] for segment, slot in slots if slot in names}
-
-    def join_parents(self) -> Mapping[Segment, Segment]:
-        replica = self.replica
-        return {
-            segment: parent
-            for parent, segment in pairwise(replica.segments)
-            if segment.header.parents == (parent.segment_id,)
-            and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
-            and replica.spans_of(segment) == replica.spans_of(parent)
-        }
-
-    def next_generations(self, segments: Sequence[Segment]) -> list[int]:
-        generations = Generations(self.replica)
-        return [generations.next(segment.segment_id) for segment in segments]
 
     def pinned_segments(self) -> set[Segment]:
         """A rewritten segment leaves the Raft log, so a follower that still needed it would need a snapshot."""
@@ -114,9 +80,6 @@ class ReplicaLog(CleanupLog):
             for segment in self.replica.own_segments
             if needed is not None and segment.numbering.last_index >= needed
         }
-
-    def is_ancestor(self, segment: Segment) -> bool:
-        return self.replica.is_ancestor(segment)
 
 
 def needed_from(hosted: HostedReplica) -> int | None:

@@ -10,7 +10,6 @@ from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.cleanup_log import ReplicaLog
 from broker.replicas.retention.log_starts import Done, LogStarts
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from storage.segment.format import CorruptLog
 from storage.tiered.jobs import Description
 from txn.store import MetaStore
 
@@ -36,8 +35,8 @@ class ClusterEngine:
         self._cleanup = cleanup
         self._log_starts = log_starts
         self._cluster_id = cluster_id
-        self._send = send
-        self._controller_store = controller_store
+        self.commit = send
+        self.controller_store = controller_store
 
     def topic(self, topic_id: UUID) -> ReplicatedTopic | None:
         return self._topics.get_by_id(topic_id)
@@ -54,15 +53,5 @@ class ClusterEngine:
         logs = (self._cleanup.log_of_group(group) for group, _ in topic.groups)
         return (log for log in logs if log is not None and log.leads)
 
-    def commit(self, request: CommitManifest) -> None:
-        self._send(request)
-
     def move_local_starts(self, topic: ReplicatedTopic, offsets: Mapping[int, int], done: Done) -> None:
         self._log_starts.move_log_starts(topic, offsets, done, local_only=True)
-
-    def report_damage(self, log: ReplicaLog, damage: CorruptLog) -> None:
-        """The replica is rebuilt from its peers, and the range's next leader uploads its own copy."""
-        log.replica.mark_damaged(damage)
-
-    def controller_store(self) -> MetaStore | None:
-        return self._controller_store()

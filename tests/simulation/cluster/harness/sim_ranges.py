@@ -110,7 +110,6 @@ class SimRanges:
     def start(self, node, *, reboot=True):
         """Start a node after a power cut. Without `reboot` only its process has died, and no write is lost."""
         life = self.lives[node] = TermTasks(self.scheduler)
-        life.release()
         # Flushes that were pending at the power cut never complete.
         disk = self.disks[node]
         self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)

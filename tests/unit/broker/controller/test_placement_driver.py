@@ -11,6 +11,7 @@ import pytest
 from broker.controller.placement_driver import PlacementDriver
 from broker.metadata.node_registry import NodeRecord, after
 from broker.metadata.placement import AddReplica, MoveLeader, Policy, RangeView, RemoveReplica
+from broker.replicas.raft.term_tasks import TermTasks
 from tests.support.sim.loop import SimScheduler
 
 
@@ -21,16 +22,13 @@ class Cluster:
         self.scheduler = SimScheduler()
         self.random = random.Random(lossy)
         self.lossy = lossy
-        self.charge = True
         self.silent = set()
         self.orders = []
         self.records = {number: NodeRecord("UP") for number in range(1, nodes + 1)}
         replicas = tuple(self.records)[:3]
         self.by_name = {name: RangeView(name, replicas, 1, current=frozenset(replicas)) for name in names}
-        self.driver = PlacementDriver(self, self.scheduler, Policy, interval_ms=1_000, order_timeout_ms=5_000)
-
-    def in_charge(self):
-        return self.charge
+        self.term = TermTasks(self.scheduler)
+        self.driver = PlacementDriver(self, self.term, Policy, interval_ms=1_000, order_timeout_ms=5_000)
 
     def nodes(self):
         return self.records
@@ -40,9 +38,6 @@ class Cluster:
 
     def ranges(self):
         return list(self.by_name.values())
-
-    def emptied(self, node):
-        self.records[node] = after(self.records[node], "emptied", self.scheduler.now_ms())
 
     def order(self, move):
         self.orders.append(move)
@@ -97,7 +92,8 @@ def test_placement_over_a_cluster_lifecycle(lossy):
     cluster.event(4, "start")
     cluster.until(lambda: sum(4 in one.replicas for one in cluster.ranges()) == 4)
     cluster.event(1, "remove")
-    cluster.until(lambda: cluster.records[1].state == "REMOVED")
+    cluster.until(lambda: all(1 not in one.replicas + one.learners for one in cluster.ranges()))
+    cluster.event(1, "emptied")
     for one in cluster.ranges():
         assert set(one.replicas) == {2, 3, 4}
     cluster.until(lambda: max(cluster.leaders().values()) - min(cluster.leaders().values()) <= 1)
@@ -145,15 +141,10 @@ def test_move_is_retried_only_after_its_timeout():
     assert cluster.orders[0] == cluster.orders[1]
 
 
-def test_only_the_active_controller_requests_moves():
+def test_no_moves_are_requested_after_the_term_ends():
     cluster = Cluster(NAMES)
-    cluster.charge = False
-    cluster.scheduler.advance(60_000)
-    assert not cluster.orders
-    cluster.charge = True
-    cluster.scheduler.advance(1_500)
-    assert cluster.orders
-    cluster.driver.close()
+    cluster.until(lambda: cluster.orders)
+    cluster.term.end()
     before = len(cluster.orders)
     cluster.scheduler.advance(60_000)
     assert len(cluster.orders) == before

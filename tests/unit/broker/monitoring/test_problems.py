@@ -7,8 +7,8 @@ import logging
 
 import pytest
 
+from broker.health.monitor import DiskSpace
 from broker.monitoring.logs import JsonFormatter, TextFormatter
-from broker.monitoring.monitor import DiskSpace
 from broker.monitoring.problems import LOG_DELAY_MS, LOGGED_PER_KIND, Finding, Kind, Problems
 from tests.support.sim.node import SimNode
 

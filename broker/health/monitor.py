@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
 from broker.config.broker_config import BrokerConfig
-from broker.monitoring.probe import Probe
+from broker.health.probe import Probe
 from broker.monitoring.problems import Finding, Kind, Problems
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk_guard import effective_reserve

@@ -1,32 +1,29 @@
-"""Implements `broker.monitoring.probe.Probe`.
+"""A read-only view of a node for its `Monitor` and its metrics.
 
 This is the only place where monitoring touches the engine's internals.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
-from broker.api.admin.cluster import describe_nodes, describe_range
-from broker.api.context import NodeContext
-from broker.app.request_router import RequestRouter
 from broker.config.listeners import join_address
 from broker.coordinator.manager import ShardManager
-from broker.metadata.cluster_view import METADATA, range_name
-from broker.metadata.node_registry import NodeRegistry
-from broker.monitoring.probe import TieringStats
+from broker.metadata.cluster_view import METADATA, RangeStatus, range_name
+from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.monitoring.problems import Finding, Kind
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.retention.cleanup import ReplicaCleanup
+from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
-from broker.tiering.service import Tiering
+from broker.tiering.service import Tiering, TieringStats
+from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
-from txn.store import MetaStore
 from txn.transaction import State, Transaction
 from wire.admin.cluster import Node as Member
 from wire.admin.cluster import Range
@@ -37,7 +34,7 @@ class ProbedClusterNode(Protocol):
     """The parts of a `ClusterNode` that monitoring reads."""
 
     node_id: int
-    node: RequestRouter
+    topics: RangeTopics
     metadata: MetadataGroup
     replica_manager: ReplicaManager
     view: RangesView
@@ -46,112 +43,112 @@ class ProbedClusterNode(Protocol):
     tiering: Tiering
     rebuilds: RebuildDriver
 
+    def cluster_id(self) -> str: ...
+
     @property
     def has_started(self) -> bool: ...
 
 
-class ClusterProbe:
-    """Reads a node's state for its `Monitor`."""
+class Probe:
+    """Reads a node's state. No method blocks, and each works in every phase."""
 
-    def __init__(self, member: ProbedClusterNode) -> None:
+    def __init__(self, member: ProbedClusterNode, scheduler: Scheduler) -> None:
         self.transaction_stats = TransactionStats()
         self.elections = {"metadata": 0, "range": 0}
+        """How often this node became a leader, by kind of Raft group."""
+        self.cluster_id = member.cluster_id
         self._member = member
-
-    def cluster_id(self) -> str:
-        return self._node().cluster_id
+        self._scheduler = scheduler
 
     def controller(self) -> int:
-        return self._node().cluster.controller()
+        """The controller's node id, or -1."""
+        return self._member.view.controller()
 
     def nodes(self) -> Sequence[Member]:
-        node = self._node()
-        return describe_nodes(node.cluster, NodeRegistry(self._metadata(), node.scheduler.now_ms))
+        return describe_nodes(
+            self._member.view, NodeRegistry(self._member.metadata.view, self._scheduler.now_ms)
+        )
 
     def down_nodes(self) -> Collection[int]:
-        return self._node().cluster.down_nodes()
+        return self._member.view.down_nodes()
 
     def node_at(self, address: str) -> int | None:
-        for one in self._node().cluster.brokers():
+        """The id of the node that clients reach at HOST:PORT."""
+        for one in self._member.view.brokers():
             if address in (join_address(one.host, one.port), f"{one.host}:{one.port}"):
                 return one.id
         return next((one.id for one in self.nodes() if one.address == address), None)
 
     def ranges(self) -> Sequence[Range]:
-        return [describe_range(one) for one in self._node().cluster.ranges()]
+        return [describe_range(one) for one in self._member.view.ranges()]
 
     def topics(self) -> Iterator[tuple[str, Sequence[Partition]]]:
-        return ((topic.name, topic.partitions) for topic in self._node().topics)
+        """Every topic's name and partitions, including partitions without a replica here."""
+        return ((topic.name, topic.partitions) for topic in self._member.topics)
 
     def leads(self, partition: Partition) -> bool:
-        return self._node().cluster.leads(partition)
+        return self._member.view.leads(partition)
 
     def open_transactions(self) -> Iterator[Transaction]:
+        """The undecided transactions that this node coordinates."""
         for shard in self._member.shards:
             found = {*shard.coordinator.open_transactions(), *shard.coordinator.committing}
             yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
 
     def uncollected_records(self) -> tuple[int, int]:
+        """How many transaction records and pending offsets this node's coordinator shards still store."""
         stores = [shard.store for shard in self._member.shards]
         return sum(one.count(keys.TXNS) for one in stores), sum(
             one.count(keys.PENDING_OFFSETS) for one in stores
         )
 
     def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
+        """(group, topic, partition, offset) for the consumer groups that this node coordinates."""
         for shard in self._member.shards:
             for group in shard.offsets.group_ids():
                 for (topic, index), committed in shard.offsets.all_committed(group):
                     yield group, topic, index, committed.offset
 
-    def _node(self) -> NodeContext:
-        return self._member.node
-
-    def _metadata(self) -> MetaStore:
-        return self._member.metadata.view
-
     def phase(self) -> Phase:
         return "serving" if self._member.has_started else "starting"
-
-    def elections_won(self) -> Mapping[str, int]:
-        return self.elections
 
     def tiering_stats(self) -> TieringStats:
         return self._member.tiering.stats()
 
     def ranges_at_risk(self) -> Sequence[Range]:
+        """Those of `ranges` that may be leaderless or under-replicated. Cheap while the cluster is healthy."""
         view = self._member.view
         if view.down_nodes():
             return self.ranges()
         return [describe_range(one) for one in (*view.metadata_status(), *view.summaries.degraded())]
 
     def faults(self) -> Iterator[Finding]:
+        """The problems that only the engine can see, such as a failed log."""
         node = f"node {self._member.node_id}"
         if self._member.replica_manager.disk_guard.is_full:
-            yield _disk_full(node)
-        yield from _cleanup_failures(node, self._member.cleanup.cleaner.problems)
+            yield Finding(
+                Kind.DISK_FULL,
+                node,
+                f"{node} refuses records because its disk is full, except for its reserve",
+            )
+        for problem in self._member.cleanup.cleaner.problems:
+            yield Finding(Kind.CLEANUP_FAILED, f"{node}: {problem}", f"on {node}, {problem}")
         yield from self._member.tiering.findings()
         yield from self._rebuilds(node)
         for hosted in self._member.replica_manager.faulty():
+            subject = f"{hosted.name} on {node}"
             if hosted.damage is not None:
-                subject = (
-                    f"{range_name(hosted.record.topic, hosted.record.first, hosted.record.last)} on {node}"
+                is_only = len(hosted.record.holders) == 1
+                message = (
+                    f"the {'only ' if is_only else ''}replica of range {subject} is damaged: {hosted.damage}"
                 )
-                if len(hosted.record.holders) == 1:
-                    message = f"the only replica of range {subject} is damaged: {hosted.damage}"
-                    yield Finding(Kind.REPLICA_LOST, subject, message)
-                    continue
-                yield Finding(
-                    Kind.REPLICA_DAMAGED,
-                    subject,
-                    f"the replica of range {subject} is damaged: {hosted.damage}",
-                )
+                yield Finding(Kind.REPLICA_LOST if is_only else Kind.REPLICA_DAMAGED, subject, message)
             elif hosted.has_failed:
-                record, failure = (
-                    hosted.record,
-                    hosted.replica.failure if hosted.replica is not None else None,
-                )
+                failure = hosted.replica.failure if hosted.replica is not None else None
                 reason = failure.message if failure is not None else "its files cannot be opened"
-                yield _failed_replica(node, record.topic, record.first, record.last, reason)
+                yield Finding(
+                    Kind.REPLICA_FAILED, subject, f"the replica of range {subject} takes no writes: {reason}"
+                )
 
     def _rebuilds(self, node: str) -> Iterator[Finding]:
         rebuilds = self._member.rebuilds
@@ -175,16 +172,43 @@ class ClusterProbe:
             yield Finding(Kind.DATA_REPAIRED, node, f"{node} has repaired {repair}")
 
 
-def _failed_replica(node: str, topic: str, first: int, last: int, reason: str | None) -> Finding:
-    subject = f"{range_name(topic, first, last)} on {node}"
-    return Finding(Kind.REPLICA_FAILED, subject, f"the replica of range {subject} takes no writes: {reason}")
+def default_records(view: RangesView) -> dict[int, NodeRecord]:
+    """Return default records for the nodes in the view, which the registry may not contain."""
+    holders = {node for one in view.ranges() for node in one.replicas}
+    found = dict.fromkeys(holders, NodeRecord(NodeState.UP.value))
+    for one in view.brokers():
+        found[one.id] = NodeRecord(NodeState.UP.value, join_address(one.host, one.port), rack=one.rack or "")
+    return found
 
 
-def _disk_full(node: str) -> Finding:
-    return Finding(
-        Kind.DISK_FULL, node, f"{node} refuses records because its disk is full, except for its reserve"
+def describe_nodes(view: RangesView, registry: NodeRegistry) -> list[Member]:
+    """The cluster's members, including those that are not in the registry yet."""
+    nodes, away = default_records(view) | registry.all(), view.down_nodes()
+    return [
+        Member(
+            id=number,
+            address=one.address,
+            peer=one.peer,
+            rack=one.rack,
+            state=one.state,
+            away=number in away,
+            dead=one.dead and number in away,
+            since_ms=one.since_ms,
+        )
+        for number, one in sorted(nodes.items())
+        if one.node_state is not NodeState.REMOVED
+    ]
+
+
+def describe_range(one: RangeStatus) -> Range:
+    """The wire form of a range's status."""
+    return Range(
+        name=one.name,
+        replicas=one.replicas,
+        leader=one.leader,
+        epoch=one.epoch,
+        learners=one.learners,
+        lag=dict(one.lag),
+        out_of_sync=tuple(sorted(one.out_of_sync)),
+        wanted=one.wanted,
     )
-
-
-def _cleanup_failures(node: str, reasons: Iterable[str]) -> Iterator[Finding]:
-    return (Finding(Kind.CLEANUP_FAILED, f"{node}: {reason}", f"on {node}, {reason}") for reason in reasons)
