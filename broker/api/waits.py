@@ -1,4 +1,4 @@
-"""Steps with which the handlers of a coordinator shard wait. The connection's later requests wait with them."""
+"""How handlers wait. While one waits in a step, the connection's later requests wait with it."""
 
 from __future__ import annotations
 
@@ -12,6 +12,23 @@ from broker.net.pacing import Step
 from txn.retry import AGAIN_MS
 
 T = TypeVar("T")
+
+
+class Countdown:
+    """Calls `done` when a handler's loop and all the operations that it has started have arrived."""
+
+    def __init__(self, done: Callable[[], None]) -> None:
+        self._done = done
+        self._left = 1
+
+    def expect(self) -> None:
+        """Count an operation before starting it, because it may arrive at once."""
+        self._left += 1
+
+    def arrive(self) -> None:
+        self._left -= 1
+        if not self._left:
+            self._done()
 
 
 def result_of(start: Callable[[Callable[[T], None]], None]) -> Steps[T]:

@@ -24,6 +24,7 @@ from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.controller.member_changes import MemberChanges
+from broker.controller.peer_requests import serve_peer_requests
 from broker.coordinator.expiry import Expiry
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
@@ -41,8 +42,7 @@ from broker.metadata.leaders import Leaders
 from broker.metadata.node_registry import is_removed
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
-from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
-from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
+from broker.peers.ranges import ReplicaDropped
 from broker.replicas.integrity.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
@@ -60,7 +60,6 @@ from broker.replicas.raft.raft_log import LogLimits
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.record_watch import RecordWatch
-from broker.replicas.retention import log_starts
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.retention.tiering import ClusterEngine
@@ -68,7 +67,6 @@ from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
-from broker.tiering import records as remote_records
 from broker.tiering.interfaces import Workers
 from broker.tiering.service import Tiering
 from raftish.core.config import Config
@@ -77,12 +75,10 @@ from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequ
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
-from raftish.net.rpc import Respond
 from raftish.tasks import TaskScope, completion, next_iteration, sleep
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
-from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.store import MetaStore, Options
 
@@ -92,8 +88,7 @@ RECONCILE_MS: Final = 10
 """The minimum interval at which changes of records and leaders wake the controller."""
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
-SERVING_POLL_MS: Final = 1
-LAYOUT_WAIT_MS: Final = 2_000
+CATCH_UP_POLL_MS: Final = 1
 SINGLE_BROKER_LOG: Final = LogLimits(part_bytes=4 << 20, keep_bytes=0)
 """Without followers, the metadata log is needed only after its snapshot. A start reads all of it."""
 _CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
@@ -151,8 +146,8 @@ class ClusterNode:
         self._new_uuid = new_uuid
         self._on_ready = on_ready
         self._on_controller = on_controller
-        self._fatal = fatal
-        self._tasks = TaskScope()
+        self.fatal = fatal
+        self.tasks = TaskScope()
         may_rebuild = config.repair_damaged_replicas and bool(peers)
         process_id = new_uuid().int >> 76
         self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=process_id)
@@ -206,8 +201,8 @@ class ClusterNode:
             raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
         self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self._controller_id)
         self.leaders = Leaders()
-        self.topics: RangeTopics = RangeTopics(config, self._replica_of)
-        self.replica_manager = ReplicaManager(
+        self.topics: RangeTopics = RangeTopics(config, lambda group: self.replica_manager.replica_of(group))
+        self.replica_manager: ReplicaManager = ReplicaManager(
             node_id,
             disk,
             scheduler,
@@ -275,7 +270,7 @@ class ClusterNode:
             self.shards,
             self.metadata_barrier,
         )
-        SealHandler(scheduler, self.replica_manager, self.rpc, self._tasks)
+        SealHandler(scheduler, self.replica_manager, self.rpc, self.tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
         self.cleanup = ReplicaCleanup(
             disk,
@@ -333,7 +328,7 @@ class ClusterNode:
                 bytes_per_second=config.scrub_bytes_per_second,
                 interval_ms=config.scrub_interval_ms,
             )
-            self._tasks.spawn(scrubber.run())
+            self.tasks.spawn(scrubber.run())
         self.reassigner = ReplicaReassigner(
             node_id,
             self.replica_manager,
@@ -413,52 +408,16 @@ class ClusterNode:
             on_gone=self.leaderships.forget,
             on_settled=self._reconciles.wake,
         )
-        self.rpc.serve(ProducerIdsRequest, self._on_producer_ids_request)
         self.rpc.on(NodeRemoved, self._on_node_removed)
-        self.rpc.on(AdvanceLogStarts, self._on_advance_log_starts)
-        self.rpc.on(CommitManifest, self._on_commit_manifest)
-        self.rpc.on(ReplicaDropped, self._on_replica_dropped)
+        serve_peer_requests(self.rpc, lambda: self.node.controller)
 
     def start(self) -> None:
         """Open the local replicas and begin to join the cluster. Raises OSError or `Fatal`."""
         self.replica_manager.start(has_only_copy=not self.view.has_peers)
         self.rebuilds.start()
         self._expiry.restart()
-        self._tasks.spawn(self._join())
+        self.tasks.spawn(self._join())
         self.membership.directory.tick()
-
-    def when_serving(self, done: Callable[[], None]) -> None:
-        """Call `done` when this node is the controller and leads all its intact ranges. Only for a single broker."""
-
-        async def wait() -> None:
-            while not (
-                self.has_started
-                and self.node.controller
-                and self.view.shard_count
-                and self.replica_manager.leads_all
-                and self.shards.has_loaded_readable
-            ):
-                await sleep(self._scheduler, SERVING_POLL_MS)
-            # An interrupted split or merge would make clients retry. On a failing disk it may never finish.
-            deadline_ms = self._scheduler.monotonic_ms() + LAYOUT_WAIT_MS
-            while self._is_changing_layout() and self._scheduler.monotonic_ms() < deadline_ms:
-                await sleep(self._scheduler, SERVING_POLL_MS)
-            # Transactions that the last process left without an outcome would hold back readers.
-            inquiries = self.transactions.participants.settle_all()
-            while any(one.in_doubt for one in inquiries) and self._scheduler.monotonic_ms() < deadline_ms:
-                await sleep(self._scheduler, SERVING_POLL_MS)
-            # After an unsafe recovery, the metadata may be older than the logs.
-            missing = self.log_starts.find_gap() if self.metadata.view.get(keys.RECOVERIES) is None else None
-            if missing is not None:
-                self._fatal(Fatal(missing))
-            else:
-                done()
-
-        self._tasks.spawn(wait())
-
-    def _is_changing_layout(self) -> bool:
-        is_pending = any(not self.topics.ranges[group].retired for group in self.topics.changing)
-        return is_pending or not self.replica_manager.leads_all
 
     def announce(self) -> None:
         """Record the client address, if `advertised` was set after `start`."""
@@ -476,7 +435,7 @@ class ClusterNode:
             await completion(self._hard_states.when_all_durable)
             self._join_metadata_group()
         except (OSError, Fatal) as error:
-            self._fatal(error)
+            self.fatal(error)
             return
         self._on_ready()
         # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
@@ -493,7 +452,7 @@ class ClusterNode:
         try:
             await self._lost_state.on_replicas_known()
         except OSError as error:
-            self._fatal(error)
+            self.fatal(error)
 
     async def _catch_up_again(self) -> None:
         await catch_up(self._scheduler, self.rpc, self.metadata)
@@ -507,7 +466,7 @@ class ClusterNode:
     async def _await_metadata(self, index: int) -> None:
         """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""
         while not self._has_caught_up:
-            await sleep(self._scheduler, SERVING_POLL_MS)
+            await sleep(self._scheduler, CATCH_UP_POLL_MS)
         if self.metadata.replicated.applied_lsn < index:
             await catch_up(self._scheduler, self.rpc, self.metadata)
         await next_iteration(self._scheduler)  # as in `_join`
@@ -551,9 +510,6 @@ class ClusterNode:
             self.node.controller.topics.reconcile()
             self.node.controller.layouts.reconcile()
 
-    def _replica_of(self, group: int) -> RangeReplica | None:
-        return self.replica_manager.replica_of(group)
-
     def _on_replica_opened(self, group: int) -> None:
         self.topics.opened(group)
         self.log_starts.opened(group)
@@ -587,34 +543,8 @@ class ClusterNode:
         if controller != NO_NODE:
             self.rpc.send(controller, message)
 
-    def _on_advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
-        if self.node.controller is not None:
-            log_starts.record(
-                self.node.controller.store,
-                message.topic,
-                message.topic_id,
-                message.offsets,
-                local_only=message.local_only,
-            )
-
     def _controller_store(self) -> MetaStore | None:
         return self.node.controller.store if self.node.controller is not None else None
-
-    def _on_commit_manifest(self, peer: int, message: CommitManifest) -> None:
-        if self.node.controller is not None:
-            remote_records.commit(self.node.controller.store, message)
-
-    def _on_producer_ids_request(
-        self, peer: int, request: ProducerIdsRequest, respond: Respond[ProducerIdBlock]
-    ) -> None:
-        if self.node.controller is None:
-            respond(None)
-        else:
-            self.node.controller.reserve_producer_ids(respond)
-
-    def _on_replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
-        if self.node.controller is not None:
-            self.node.controller.placement.moves.dropped(message.group, peer)
 
     def _leader_changed(self, group: int) -> None:
         self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
@@ -733,26 +663,24 @@ class ClusterNode:
         self.leaderships.close()
         self.membership.join.on_removed()
 
-    def transfer_all_leaderships(self, done: Callable[[], None]) -> None:
+    def transfer_all_leaderships(self, done: Callable[[], object]) -> None:
         """Transfer all leaderships so that clients need not wait for elections. The node never campaigns again."""
         self.membership.is_stopping = True
         self.membership.directory.tick()
         self.shards.flush()
         for group in self.host.groups.values():
             group.raft.may_campaign = False
-        self._tasks.spawn(self._transfer_all_leaderships(done))
 
-    async def _transfer_all_leaderships(self, done: Callable[[], None]) -> None:
-        await self.leaderships.transfer_all_leaderships()
-        done()
+        async def transfer() -> None:
+            await self.leaderships.transfer_all_leaderships()
+            done()
+
+        self.tasks.spawn(transfer())
 
     def stop(self, done: Callable[[], None]) -> None:
         """Transfer all leaderships, flush and close everything, then call `done`."""
 
-        def transferred() -> None:
-            self._tasks.spawn(self._stop(done))
-
-        self.transfer_all_leaderships(transferred)
+        self.transfer_all_leaderships(lambda: self.tasks.spawn(self._stop(done)))
 
     async def _stop(self, done: Callable[[], None]) -> None:
         # Each new leader has appended an entry, whose commit this node learns from a heartbeat.
@@ -791,7 +719,7 @@ class ClusterNode:
         self.membership.directory.close()
         self.reassigner.close()
         self._reconciles.close()
-        self._tasks.close()
+        self.tasks.close()
         self.host.close()
         self.replica_manager.close()
         if self._durable_ends is not None:

@@ -31,7 +31,6 @@ class Leaderships:
 
     Args:
         metadata: Returns the metadata group once this node has joined it.
-        controller: Returns the controller if it runs on this node.
         members: Returns the members of the metadata group.
         full_nodes: The other nodes whose disks are full.
         on_change: Called when another node reports a changed leader status.

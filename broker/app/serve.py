@@ -24,6 +24,7 @@ from broker.app.no_peers import NoPeers
 from broker.app.observability import Observability
 from broker.app.remote_workers import DEFAULT_DIRECTORY, RemoteWorkers
 from broker.app.security import NodeSecurity
+from broker.app.single_broker import when_serving
 from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
 from broker.http.listener import bind
 from broker.metadata.data_directory import claim
@@ -177,7 +178,7 @@ class _Process:
             log.info("node %d starts with the peers %s", node.node_id, peers)
             return listening
         node.start()
-        await self._unless_failed(node.when_serving)
+        await self._unless_failed(lambda done: when_serving(node, done))
         if self._failure is not None:
             raise self._failure
         listening = await security.listen(server, node)

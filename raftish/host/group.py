@@ -20,7 +20,8 @@ from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.core.rebuild import Bounds
 from raftish.host.held_outputs import HeldOutputs, PendingWrite
-from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine, Scheduler
+from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine
+from raftish.tasks import Scheduler
 
 LINGER_MS = 100
 """The longest time that the flush of a proposal is deferred."""

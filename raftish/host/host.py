@@ -22,9 +22,9 @@ from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse, Messag
 from raftish.core.raft import Raft
 from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
-from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network, Scheduler
+from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network
 from raftish.net.datagram import Beat
-from raftish.tasks import Timer
+from raftish.tasks import Scheduler, Timer
 
 MAX_GROUPS_PER_ITERATION: Final = 500
 """Keeps the event loop turning, and node heartbeats on time, when thousands of groups wake up together."""

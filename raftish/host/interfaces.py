@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Any, Protocol
+from typing import Protocol
 
 from raftish.core.entries import Entry, HardState
 from raftish.core.log import LogView
@@ -12,16 +12,6 @@ from raftish.core.messages import Message, SnapshotRequest
 from raftish.net.datagram import Beat
 
 Done = Callable[[Exception | None], None]
-
-
-class Scheduler(Protocol):
-    """The clock and deferred calls of an event loop. `storage.io.clock.Scheduler` implements it."""
-
-    def monotonic_ms(self) -> int: ...
-
-    def call_soon(self, callback: Callable[..., Any], *args: Any) -> None: ...
-
-    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Any: ...
 
 
 class GroupLog(LogView, Protocol):

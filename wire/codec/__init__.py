@@ -11,7 +11,6 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 from functools import cache
-from types import ModuleType
 from typing import Any, Final
 
 from kio.serial import entity_reader
@@ -23,7 +22,7 @@ from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
 from wire.codec.guard import Body, Guard, guard_for
 from wire.codec.produce_codec import ProduceDecoder
-from wire.codec.schema import Kind, UnknownMessage, message_class, message_module
+from wire.codec.schema import Kind, UnknownMessage, message_class
 from wire.codec.writer import writer_for
 from wire.errors import ErrorCode, MalformedRequest
 from wire.framing import LARGE_FRAME_BYTES
@@ -39,7 +38,6 @@ __all__ = (
     "encode_request",
     "encode_response",
     "respond",
-    "response_class",
     "timestamp_ms",
     "to_ms",
     "unsupported_api_versions",
@@ -62,11 +60,6 @@ _PRIVATE_APIS: Final = frozenset(key for key, spec in APIS.items() if spec.is_pr
 _produce_decoder: Final = cache(ProduceDecoder)
 
 _Read = Callable[[Body, int], tuple[Any, int]]
-
-
-def response_class(api_key: int, version: int) -> ModuleType:
-    """The kio module with the dataclasses of one response version. Raises UnknownMessage."""
-    return message_module(api_key, version, "response")
 
 
 def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_ITEMS) -> Any:

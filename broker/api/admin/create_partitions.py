@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from broker.api.admin import assignments
+from broker.api.waits import Countdown
 from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
 from broker.net.call import Call, Steps, stepwise
@@ -19,14 +20,8 @@ from wire.request_types import CreatePartitionsRequest, CreatePartitionsTopic
 @stepwise
 def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> Steps[None]:
     results: dict[str, Any] = {}
-    waiting = 1
     times = Counter(wanted.name for wanted in request.topics)
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(results=(results[name] for name in times))
+    pending = Countdown(lambda: call.answer(results=(results[name] for name in times)))
 
     def report(name: str, error: KafkaError | None) -> None:
         results[name] = call.build(
@@ -35,11 +30,11 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
             error_code=error.code if error else ErrorCode.none,
             error_message=error.message if error else None,
         )
-        arrived()
+        pending.arrive()
 
     for wanted in {wanted.name: wanted for wanted in request.topics}.values():
         yield 10
-        waiting += 1
+        pending.expect()
         name = wanted.name
         try:
             if times[name] > 1:
@@ -57,7 +52,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
         else:
             node.topics.grow(topic, wanted.count, partial(report, name), assignment)
             yield CREATE_TOPIC_COST_US + 10 * wanted.count
-    arrived()
+    pending.arrive()
 
 
 def _assignment(node: Controller, topic: ReplicatedTopic, wanted: CreatePartitionsTopic) -> Assignment:

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 from broker.api.admin import assignments
 from broker.api.admin.configs.describe_configs import topic_entries
+from broker.api.waits import Countdown
 from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
 from broker.net.call import Call, Steps, stepwise
@@ -23,20 +24,14 @@ TOPICS_PER_COMMIT: Final = 100
 @stepwise
 def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[None]:
     results: list[Any] = []
-    waiting = 1
     times = Counter(topic.name for topic in request.topics)
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(topics=results)
+    pending = Countdown(lambda: call.answer(topics=results))
 
     def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         results.append(
             _refused(call, name, result) if isinstance(result, KafkaError) else _created(node, call, result)
         )
-        arrived()
+        pending.arrive()
 
     for number, (name, wanted) in enumerate({topic.name: topic for topic in request.topics}.items(), 1):
         yield 20 + 5 * len(wanted.configs)
@@ -59,12 +54,12 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
         except KafkaError as refused:
             results.append(_refused(call, name, refused))
             continue
-        waiting += 1
+        pending.expect()
         node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
         yield CREATE_TOPIC_COST_US + 10 * max(partitions, 0)
         if number % TOPICS_PER_COMMIT == 0:
             yield lambda resume: node.store.when_durable(node.store.lsn, lambda _: resume())
-    arrived()
+    pending.arrive()
 
 
 def _assignment(node: Controller, wanted: CreateTopicsCreatableTopic) -> Assignment:

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
+from broker.api.waits import Countdown
 from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
@@ -20,13 +21,7 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
     else:
         wanted = [(name, None) for name in request.topic_names]
     results: list[Any] = []
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(responses=tuple(results))
+    pending = Countdown(lambda: call.answer(responses=tuple(results)))
 
     def report(name: str | None, topic_id: Any, error: KafkaError | None) -> None:
         results.append(
@@ -38,7 +33,7 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
                 error_message=error.message if error else None,
             )
         )
-        arrived()
+        pending.arrive()
 
     times: Counter[str | UUID | None] = Counter()
     known_as = {}
@@ -48,15 +43,14 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
         yield 3
     for (name, topic_id), key in known_as.items():
         yield 5
+        pending.expect()
         if times[key] > 1 or (name is None) is (topic_id is None):
-            waiting += 1
             report(
                 name,
                 topic_id,
                 KafkaError(ErrorCode.invalid_request, "name each topic once, by either name or id"),
             )
             continue
-        waiting += 1
         topic = node.topics.get(name) if name is not None else node.topics.get_by_id(topic_id)
         if topic is None:
             code = ErrorCode.unknown_topic_or_partition if name is not None else ErrorCode.unknown_topic_id
@@ -64,7 +58,7 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
         else:
             node.topics.delete(topic, partial(report, topic.name, topic.id))
             yield 100 + 10 * topic.range_count
-    arrived()
+    pending.arrive()
 
 
 def _known_as(node: Controller, name: str | None, topic_id: UUID | None) -> str | UUID | None:

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from broker.controller.controller import Controller
-from broker.metadata.layout_policy import Arranged, Decision
+from broker.metadata.layout_policy import Arranged
 from broker.net.call import Call
 from broker.replicas.topics import ReplicatedTopic
 from storage.segment.payloads import TxnKey
@@ -64,7 +64,10 @@ def _describe(node: Controller, topic: ReplicatedTopic) -> messages.Response:
     return messages.Response(
         ranges=layouts.spans(topic),
         segments=_segments(node, topic),
-        advice=_advice(node.balancer.advice(topic)),
+        advice=tuple(
+            messages.Advice(action=one.action, first=one.first, last=one.last, reason=one.reason)
+            for one in node.balancer.advice(topic)
+        ),
         progress=tuple(layouts.progress(topic)),
     )
 
@@ -118,13 +121,6 @@ def _undecided_in(topic: ReplicatedTopic, segment: Segment) -> int:
                         )
                     )
     return len(found)
-
-
-def _advice(decisions: Sequence[Decision]) -> tuple[messages.Advice, ...]:
-    return tuple(
-        messages.Advice(action=one.action, first=one.first, last=one.last, reason=one.reason)
-        for one in decisions
-    )
 
 
 def _segment(segment: Segment, open_transactions: int) -> messages.Segment:

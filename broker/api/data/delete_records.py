@@ -10,6 +10,7 @@ from typing import Any
 
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up
+from broker.api.waits import Countdown
 from broker.net.call import Call, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
@@ -29,13 +30,7 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
         by_topic.setdefault(wanted.name, {}).update((one.partition_index, one) for one in wanted.partitions)
         yield 2
     results: list[Any] = []
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(topics=(result for result in results))
+    pending = Countdown(lambda: call.answer(topics=(result for result in results)))
 
     def report(
         name: str, topic: ReplicatedTopic | None, codes: dict[int, ErrorCode], error: KafkaError | None = None
@@ -54,10 +49,10 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
 
         partitions = (result(index, code) for index, code in codes.items())
         results.append(call.build("DeleteRecordsTopicResult", name=name, partitions=partitions))
-        arrived()
+        pending.arrive()
 
     for name, partitions in by_topic.items():
-        waiting += 1
+        pending.expect()
         topic = node.topics.get(name)
         offsets: dict[int, int] = {}
         codes: dict[int, ErrorCode] = {}
@@ -77,7 +72,7 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
             node.changes.move_log_starts(topic, offsets, partial(report, name, topic, codes))
             yield _MOVE_COST_US
         yield 0
-    arrived()
+    pending.arrive()
 
 
 def _offset(node: DataContext, topic: ReplicatedTopic | None, wanted: DeleteRecordsPartition) -> int:

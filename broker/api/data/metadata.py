@@ -9,6 +9,7 @@ from uuid import UUID
 
 from broker.api.context import NodeContext
 from broker.api.operations import CLUSTER, TOPIC, allowed
+from broker.api.waits import Countdown
 from broker.config import topic_names
 from broker.controller.controller import Controller
 from broker.controller.topic_changes import ControllerTopics
@@ -52,20 +53,14 @@ def describe(
         call.answer(brokers=(), cluster_id=None, controller_id=-1, topics=refused)
         return
     found: list[Any] = []
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            _answer(node, call, found, cluster_asked)
+    pending = Countdown(lambda: _answer(node, call, found, cluster_asked))
 
     def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         if isinstance(result, KafkaError):
             found.append(_absent(call, name, None, result.code))
         else:
             found.append(_topic(node, call, result, asked))
-        arrived()
+        pending.arrive()
 
     # If a request gives both, the topic id takes precedence over the name.
     seen = set()
@@ -82,12 +77,12 @@ def describe(
         elif not topic_names.is_legal(name):
             found.append(_absent(call, name, None, ErrorCode.invalid_topic_exception))
         elif creator is not None:
-            waiting += 1
+            pending.expect()
             creator.create_or_join(name, node.config.num_partitions, partial(created, name))
             yield CREATE_TOPIC_COST_US
         else:
             found.append(_absent(call, name, None, ErrorCode.unknown_topic_or_partition))
-    arrived()
+    pending.arrive()
 
 
 def _named(one: MetadataRequestTopic) -> tuple[UUID | None, str | None]:

@@ -6,6 +6,7 @@ from functools import partial
 from typing import Any
 
 from broker.api.context import ShardsContext
+from broker.api.waits import Countdown
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
@@ -19,22 +20,18 @@ _DELETE_COST_US = 1_000
 @stepwise
 def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
     results: dict[str, ErrorCode] = {}
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(
-                results=(
-                    call.build("DeletableGroupResult", group_id=group_id, error_code=code)
-                    for group_id, code in results.items()
-                )
+    pending = Countdown(
+        lambda: call.answer(
+            results=(
+                call.build("DeletableGroupResult", group_id=group_id, error_code=code)
+                for group_id, code in results.items()
             )
+        )
+    )
 
     def report(group_id: str, code: ErrorCode) -> None:
         results[group_id] = code
-        arrived()
+        pending.arrive()
 
     shards = yield from node.shards.enter_each(call, request.groups_names)
     for group_id, shard in shards.items():
@@ -42,10 +39,10 @@ def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Ste
             results[group_id] = shard
             yield 2
             continue
-        waiting += 1
+        pending.expect()
         delete_group(shard, group_id, partial(report, group_id))
         yield 10 if results.get(group_id) is ErrorCode.group_id_not_found else _DELETE_COST_US
-    arrived()
+    pending.arrive()
 
 
 def delete_group(node: CoordinatorShard, group_id: str, reply: Any) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 from broker.api.context import ShardsContext
 from broker.api.transactions.txn_errors import code_for
-from broker.api.waits import catch_up_on_topics
+from broker.api.waits import Countdown, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
@@ -40,13 +40,7 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
         )
         return
     results: list[Any] = []
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(error_code=ErrorCode.none, results_by_transaction=results)
+    pending = Countdown(lambda: call.answer(error_code=ErrorCode.none, results_by_transaction=results))
 
     def report(transaction: AddPartitionsToTxnTransaction, codes: dict[tuple[str, int], ErrorCode]) -> None:
         results.append(
@@ -56,10 +50,10 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
                 topic_results=_results(call, transaction.topics, codes),
             )
         )
-        arrived()
+        pending.arrive()
 
     for one in request.transactions:
-        waiting += 1
+        pending.expect()
         yield from _add(
             node,
             call,
@@ -70,7 +64,7 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
             partial(report, one),
             verify_only=one.verify_only,
         )
-    arrived()
+    pending.arrive()
 
 
 def _add(

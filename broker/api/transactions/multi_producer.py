@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from broker.api.waits import await_deletions, catch_up_on_topics
 from broker.coordinator.offset_participant import group_id_too_long
 from broker.coordinator.shard import CoordinatorShard
@@ -20,15 +22,7 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
         if isinstance(result, KafkaError):
             call.answer_private(messages.Response(error=int(result.code), message=result.message))
             return
-        call.answer_private(
-            messages.Response(
-                batch=result.batch,
-                attempt=result.attempt,
-                members=result.members,
-                repeated=result.repeated,
-                fingerprint=result.fingerprint,
-            ),
-        )
+        call.answer_private(_response(result, repeated=result.repeated))
 
     groups = node.coordinator.multi_producer
     at = (request.sink, request.batch, request.attempt)
@@ -111,16 +105,15 @@ def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
         for group in groups
         if group.sink == sink
     )
-    if last is None:
-        call.answer_private(messages.Response(undecided=undecided))
-    else:
-        call.answer_private(
-            messages.Response(
-                batch=last.batch,
-                attempt=last.attempt,
-                members=last.members,
-                repeated=True,
-                undecided=undecided,
-                fingerprint=last.fingerprint,
-            ),
-        )
+    found = _response(last, repeated=True) if last is not None else messages.Response()
+    call.answer_private(replace(found, undecided=undecided))
+
+
+def _response(done: GroupOutcome, *, repeated: bool) -> messages.Response:
+    return messages.Response(
+        batch=done.batch,
+        attempt=done.attempt,
+        members=done.members,
+        repeated=repeated,
+        fingerprint=done.fingerprint,
+    )

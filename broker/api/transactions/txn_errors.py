@@ -15,25 +15,20 @@ ADD_PARTITIONS, ADD_OFFSETS, END, OFFSET_COMMIT = 24, 25, 26, 28
 
 _FENCED_FROM = {ADD_PARTITIONS: 2, ADD_OFFSETS: 2, END: 2, OFFSET_COMMIT: 1 << 15}
 """TxnOffsetCommit returns INVALID_PRODUCER_EPOCH in every version."""
-_ABORTABLE_FROM = {ADD_PARTITIONS: 4, ADD_OFFSETS: 4, END: 4, OFFSET_COMMIT: 4}
-_INSTEAD_OF_ABORTABLE = {
-    ADD_PARTITIONS: ErrorCode.invalid_producer_id_mapping,
-    ADD_OFFSETS: ErrorCode.invalid_producer_id_mapping,
-    END: ErrorCode.invalid_producer_id_mapping,
-    OFFSET_COMMIT: ErrorCode.illegal_generation,
-}
+_ABORTABLE_FROM = 4
 
 
 def code_for(call: Call, code: ErrorCode) -> ErrorCode:
     """Return the error code to use for this call's API and version."""
     if code is ErrorCode.producer_fenced and call.version < _FENCED_FROM[call.api_key]:
         return ErrorCode.invalid_producer_epoch
-    if code is ErrorCode.transaction_abortable and call.version < _ABORTABLE_FROM[call.api_key]:
-        return _INSTEAD_OF_ABORTABLE[call.api_key]
+    if code is ErrorCode.transaction_abortable and call.version < _ABORTABLE_FROM:
+        is_offsets = call.api_key == OFFSET_COMMIT
+        return ErrorCode.illegal_generation if is_offsets else ErrorCode.invalid_producer_id_mapping
     if (
         call.api_key == OFFSET_COMMIT
         and code is ErrorCode.invalid_txn_state
-        and call.version >= _ABORTABLE_FROM[OFFSET_COMMIT]
+        and call.version >= _ABORTABLE_FROM
     ):
         return ErrorCode.transaction_abortable
     return code

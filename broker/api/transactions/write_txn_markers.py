@@ -10,6 +10,7 @@ from functools import partial
 
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
+from broker.api.waits import Countdown
 from broker.net.call import Call, Steps, stepwise
 from txn.keys import TxnKey
 from txn.participant.partition import Partition
@@ -21,18 +22,12 @@ from wire.request_types import WriteTxnMarkersRequest, WriteTxnMarkersWritableTx
 def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> Steps[None]:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
     view = node.cluster
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            _answer(call, request, codes)
+    pending = Countdown(lambda: _answer(call, request, codes))
 
     def ended(partitions: list[tuple[int, str, int]], error: KafkaError | None) -> None:
         for at in partitions:
             codes[at] = error.code if error else ErrorCode.none
-        arrived()
+        pending.arrive()
 
     for number, marker in enumerate(request.markers):
         open_in: list[tuple[int, str, int]] = []
@@ -57,10 +52,10 @@ def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> St
         yield 2
         # The request may have paused since a partition was checked, and the producer may have a newer epoch by now.
         if open_in and (key := _still_open(node, open_in[0], marker)) is not None:
-            waiting += 1
+            pending.expect()
             node.participants.exchange.abort_by_administrator(key, partial(ended, open_in))
             yield 200
-    arrived()
+    pending.arrive()
 
 
 def _still_open(

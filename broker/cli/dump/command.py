@@ -23,7 +23,6 @@ from storage.io.real_disk import RealDisk
 from storage.segment.format import SIDECAR_SUFFIX, parse_name
 from txn.store import MetaStoreError, frames
 
-_SEGMENT_MAGIC = b"SEALOGSG"
 _SIDECAR_MAGIC = b"SEALOGST"
 _METADATA = "metadata"
 """DIR/metadata stands for the cluster metadata, as of the end of its log."""

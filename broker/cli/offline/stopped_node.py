@@ -28,6 +28,7 @@ from raftish.core.membership import Membership
 from storage.io.disk import Disk
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import is_taking_over
+from storage.log.replicated.range_chain import members_at_end
 from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
 from storage.segment.cache import SegmentCache
 from storage.segment.format import SEGMENT_SUFFIX
@@ -196,12 +197,11 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
     with scanned(disk, directory(group), record.id, record.first, record.last) as scan:
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
-        members = numbering.members[-1][1] if numbering.members else header.members
         return Replica(
             numbering.last_index,
             numbering.last_term if numbering.last_term is not None else header.previous_term,
             _term_at(own, scan.commit_index),
-            membership.decode(members),
+            membership.decode(members_at_end(own[-1])),
             {log.partition: log.end_offset for log in scan.partitions},
             scan.retired_at > 0,
             {key: scan.transactions.is_prepared(key) for key in scan.transactions.unresolved()},

@@ -14,6 +14,7 @@ from typing import Final
 from crc32c import crc32c
 
 from storage.io.disk import Disk, File
+from storage.io.small_files import read_file
 
 _NOTE: Final = Struct(">QI")
 _EVERY_MS: Final = 1000
@@ -24,13 +25,8 @@ class DurableWatermark:
 
     def __init__(self, disk: Disk, path: str, *, readonly: bool = False) -> None:
         """With `readonly`, the file is neither created nor written."""
-        is_there = disk.exists(path)
-        self._file = None if readonly else disk.open(path, create=not is_there)
-        data = b""
-        if is_there:
-            file = disk.open_readonly(path)
-            data = file.pread(_NOTE.size, 0)
-            file.close()
+        data = (read_file(disk, path) or b"")[: _NOTE.size]
+        self._file = None if readonly else disk.open(path, create=not disk.exists(path))
         self.index = 0
         if len(data) == _NOTE.size and crc32c(data[:8]) == int.from_bytes(data[8:], "big"):
             self.index = int.from_bytes(data[:8], "big")

@@ -94,7 +94,7 @@ class PeerDirectory:
         self._members = members
         self._announcements = announcements
         self._heartbeats: dict[int, tuple[Broker, int]] = {}
-        """By node: its client address, the time of its last heartbeat, and whether it led the metadata group."""
+        """By node: its client address and the time of its last heartbeat."""
         self._leaders_digests: dict[int, int | None] = {}
         self._empty: dict[int, int] = {}
         """The time of each node's last `JoinIntent`."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from broker.app.cluster_node import ClusterNode
 from broker.app.request_router import RequestRouter
+from broker.app.single_broker import when_serving
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
@@ -170,7 +171,7 @@ class Machine:
             fatal=lambda error: process.call_soon(self._gave_up, error),
             host=self.name,
         )
-        self.member.when_serving(self._recovered)
+        when_serving(self.member, self._recovered)
 
     def _recovered(self) -> None:
         if any(shard.coordinator.open.count for shard in self.member.shards):

@@ -11,6 +11,7 @@ from weakref import WeakSet
 from broker.app.cluster_node import ClusterNode
 from broker.app.no_peers import NoPeers
 from broker.app.request_router import RequestRouter
+from broker.app.single_broker import when_serving
 from broker.config.broker_config import BrokerConfig
 from broker.controller.controller import Controller
 from broker.coordinator.shard import CoordinatorShard
@@ -215,7 +216,7 @@ class SimNode:
             fatal=self._fail,
             remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
         )
-        self.member.when_serving(lambda: ready.append(None))
+        when_serving(self.member, lambda: ready.append(None))
         self.scheduler.run_until(lambda: bool(ready or self.failures), max_ms=60_000)
         if self.failures:
             raise self.failures[0]

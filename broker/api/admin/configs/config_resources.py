@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Final, Protocol
 
 from broker.api.context import NodeContext
+from broker.api.waits import Countdown
 from broker.config import group_settings, topic_names, topic_settings
 from broker.config.value_types import ConfigType
 from broker.controller.controller import Controller
@@ -149,13 +150,7 @@ def alter(
     """Alter every resource of a request. `changed` returns a resource's complete new settings."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)
     results: list[Any] = []
-    waiting = 1
-
-    def arrived() -> None:
-        nonlocal waiting
-        waiting -= 1
-        if not waiting:
-            call.answer(responses=tuple(results))
+    pending = Countdown(lambda: call.answer(responses=tuple(results)))
 
     def report(wanted: Any, error: KafkaError | None) -> None:
         results.append(
@@ -167,11 +162,11 @@ def alter(
                 resource_name=wanted.resource_name,
             )
         )
-        arrived()
+        pending.arrive()
 
     for wanted in request.resources:
         yield 10 + 5 * len(wanted.configs)
-        waiting += 1
+        pending.expect()
         try:
             if times[wanted.resource_type, wanted.resource_name] > 1:
                 raise KafkaError(ErrorCode.invalid_request, "each resource may be named once")
@@ -186,7 +181,7 @@ def alter(
         else:
             resource.replace(values, partial(report, wanted))
             yield _ALTER_COST_US
-    arrived()
+    pending.arrive()
 
 
 def _check_names(wanted: Any) -> None:

@@ -24,10 +24,9 @@ from wire.codec import (
     encode_request,
     encode_response,
     respond,
-    response_class,
     unsupported_api_versions,
 )
-from wire.codec.schema import message_class
+from wire.codec.schema import message_class, message_module
 from wire.connection import Connection
 from wire.errors import ErrorCode
 
@@ -96,11 +95,11 @@ def test_versions_not_served_are_unknown() -> None:
     with pytest.raises(UnknownMessage):
         decode_request(ApiKey.PRODUCE, 2, b"")
     with pytest.raises(UnknownMessage):
-        response_class(ApiKey.METADATA, 99)
+        message_module(ApiKey.METADATA, 99, "response")
 
 
 def test_the_response_module_has_the_nested_classes() -> None:
-    assert response_class(ApiKey.METADATA, 12).MetadataResponseTopic.__version__ == 12
+    assert message_module(ApiKey.METADATA, 12, "response").MetadataResponseTopic.__version__ == 12
 
 
 def test_response_headers_are_flexible_except_for_api_versions() -> None:
