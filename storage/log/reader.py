@@ -36,12 +36,16 @@ MAX_READ_BATCHES: Final = 5_000
 """One read visits no more batches than this, skipped ones included: small batches cost by number, not by size."""
 NEAR_BYTES: Final = 16 << 10
 """Read-ahead merges runs that are at most this far apart, because reading the gap is cheaper than another request."""
+GAP_BYTES: Final = 512
+"""One system call reads runs that are at most this far apart, as they are around the control entries of a
+transaction. The batches that are returned keep the gaps in memory, so this is much less than `NEAR_BYTES`."""
 LOAD_AHEAD_BYTES: Final = 256 << 10
 """A cold read loads this much more than it expects to need, because it may have to skip aborted batches."""
 _CRC_END: Final = 21
 """The position after the CRC in a record batch. The CRC covers everything from there on."""
 _ENTRY_BYTES = cython.declare(cython.longlong, ENTRY_HEADER_BYTES)
 _GUARDED_BYTES = cython.declare(cython.longlong, GUARDED_BYTES)
+_GAP_BYTES = cython.declare(cython.longlong, GAP_BYTES)
 _MAGIC = cython.declare(cython.ulonglong, ENTRY_MAGIC)
 
 
@@ -209,7 +213,7 @@ def walk(
 @cython.final
 @cython.cclass
 class _Cursor:
-    """The state of a `walk`: a segment, an *extent* of adjacent runs that was read from it, and an entry in that.
+    """The state of a `walk`: a segment, an *extent* of nearby runs that was read from it, a run and an entry in that.
 
     Positions within an entry follow `storage.segment.format.ENTRY`, and from byte 32 the header of a record batch.
     """
@@ -234,6 +238,7 @@ class _Cursor:
     _salt: cython.longlong
     _verify_below: cython.longlong
     _next_run: cython.Py_ssize_t
+    _first_unread_run: cython.Py_ssize_t
 
     _source: Any
     _view: Any
@@ -241,7 +246,8 @@ class _Cursor:
     _position: cython.longlong  # of the extent in the file
     _size: cython.longlong
     _available: cython.longlong  # less than `_size` if the file ends early
-    _at: cython.longlong
+    _at: cython.longlong  # the position of the entry in the extent
+    _run_end: cython.longlong
 
     def __init__(
         self,
@@ -263,16 +269,18 @@ class _Cursor:
         self._next_segment = log.chain_position(offset)
         self._segments = len(self._indexes)
         self._bases = ()
-        self._next_run = self._at = self._size = 0
+        self._next_run = self._first_unread_run = self._at = self._run_end = 0
 
     @cython.cfunc
     def next(self) -> Any:
         """Return the next `StoredBatch`, or None at the limit or the end of the log."""
         while not self._is_done:
-            if self._at < self._size:
+            if self._at < self._run_end:
                 batch = self._take_entry()
                 if batch is not None:
                     return batch
+            elif self._next_run < self._first_unread_run:
+                self._enter_run()
             elif self._has_run(self._next_run):
                 self._read_extent()
             else:
@@ -303,25 +311,28 @@ class _Cursor:
             self._verify_below = segment.end if segment.state == "SEALED" else segment.scanned_from
         self._bases, self._positions, self._sizes = index.bases, index.positions, index.sizes
         after: cython.Py_ssize_t = bisect_right(self._bases, self._offset)
-        self._next_run = max(0, after - 1)
+        self._next_run = self._first_unread_run = max(0, after - 1)
         return True
 
     @cython.cfunc
     def _read_extent(self) -> cython.int:
-        """Read as many adjacent runs at once as the caller is expected to consume."""
+        """Read as many nearby runs at once as the caller is expected to consume."""
         first: cython.Py_ssize_t = self._next_run
         position: cython.longlong = self._positions[first]
         size: cython.longlong = self._sizes[first]
         wanted: cython.longlong = min(max(self._hint_bytes, SMALLEST_EXTENT_BYTES), EXTENT_BYTES)
+        useful: cython.longlong = size
         run: cython.Py_ssize_t = first + 1
         while self._has_run(run):
             run_position: cython.longlong = self._positions[run]
             run_size: cython.longlong = self._sizes[run]
-            if run_position != position + size or size + run_size > wanted:
+            gap: cython.longlong = run_position - position - size
+            if not 0 <= gap <= _GAP_BYTES or size + gap + run_size > wanted:
                 break
-            size += run_size
+            size += gap + run_size
+            useful += run_size
             run += 1
-        self._hint_bytes -= size
+        self._hint_bytes -= useful
         file = self._index.segment.file()
         try:
             data = file.pread_cached(size, position) if self._cached_only else file.pread(size, position)
@@ -330,26 +341,30 @@ class _Cursor:
             cold.spans += _spans(self._index, run, self._limit_offset, ahead_bytes)
             raise
         self._source, self._view, self._data = data, memoryview(data), data
-        self._next_run, self._position, self._size, self._available, self._at = (
-            run,
-            position,
-            size,
-            len(data),
-            0,
-        )
+        self._first_unread_run, self._position, self._size, self._available = run, position, size, len(data)
+        self._enter_run()
         if self._bases[first] < self._offset:
             self._skip_to_offset()
         return 0
 
     @cython.cfunc
+    def _enter_run(self) -> cython.int:
+        position: cython.longlong = self._positions[self._next_run]
+        size: cython.longlong = self._sizes[self._next_run]
+        self._at = position - self._position
+        self._run_end = min(self._at + size, self._size)  # The last run may have grown since it was read.
+        self._next_run += 1
+        return 0
+
+    @cython.cfunc
     def _skip_to_offset(self) -> cython.int:
         """Skip to the requested batch by length alone. Skipped entries are not served, so no CRC is needed."""
-        while self._available - self._at >= _GUARDED_BYTES:
+        while self._at < self._run_end and self._available - self._at >= _GUARDED_BYTES:
             if self._signed(32, 8) >= self._offset - self._signed(55, 4):
                 break
             length: cython.longlong = self._unsigned(8, 4)
             self._at += _ENTRY_BYTES + length
-        if self._at > self._size:
+        if self._at > self._run_end:
             raise _damaged(self._index.segment.path, self._position)
         return 0
 

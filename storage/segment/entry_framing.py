@@ -1,5 +1,5 @@
 # cython: boundscheck=True, wraparound=False
-"""Encodes the header of a batch's entry. `storage.segment.format` describes the layout.
+"""Encodes the entry of a batch. `storage.segment.format` describes the layout.
 
 This module is compiled where a C compiler exists (`wire.native`).
 """
@@ -10,15 +10,19 @@ from typing import Any, Final
 
 import cython
 from crc32c import crc32c
+from typing_extensions import Buffer
 
-from storage.segment.format import BATCH_PREFIX_BYTES, ENTRY_HEADER_BYTES, ENTRY_MAGIC
+from storage.segment.format import BATCH_PREFIX_BYTES, ENTRY_HEADER_BYTES, ENTRY_MAGIC, GUARDED_BYTES
+from wire.records.batch import LOG_OVERHEAD
 
 ASSIGNED_BYTES: Final = 16
 """The size of the batch prefix that is rewritten when offsets are assigned."""
+JOIN_BELOW_BYTES: Final = 4096
+"""Copying a buffer that is smaller than this is cheaper than a view of it, or than its place in an I/O vector."""
 
-_HEAD_AT = cython.declare(cython.Py_ssize_t, ENTRY_HEADER_BYTES)
-_HEAD_BYTES = cython.declare(cython.Py_ssize_t, ASSIGNED_BYTES)
-_REST_GUARDED: Final = slice(BATCH_PREFIX_BYTES - ASSIGNED_BYTES)
+_BATCH_AT = cython.declare(cython.Py_ssize_t, ENTRY_HEADER_BYTES)
+_PREFIX_BYTES = cython.declare(cython.Py_ssize_t, BATCH_PREFIX_BYTES)
+_LOG_OVERHEAD = cython.declare(cython.Py_ssize_t, LOG_OVERHEAD)
 
 
 @cython.final
@@ -26,13 +30,13 @@ _REST_GUARDED: Final = slice(BATCH_PREFIX_BYTES - ASSIGNED_BYTES)
 class EntryFramer:
     """Frames the entries of one log. It reuses a buffer, so only one thread may use it."""
 
-    _entry: bytearray
+    _guarded: bytearray
     _after_crc: Any
 
     def __init__(self) -> None:
-        self._entry = bytearray(ENTRY_HEADER_BYTES + ASSIGNED_BYTES)
-        self._after_crc = memoryview(self._entry)[4:]
-        _put(self._entry, 4, 2, ENTRY_MAGIC)
+        self._guarded = bytearray(GUARDED_BYTES)
+        self._after_crc = memoryview(self._guarded)[4:]
+        _put(self._guarded, 4, 2, ENTRY_MAGIC)
 
     def frame(
         self,
@@ -42,28 +46,38 @@ class EntryFramer:
         term: cython.uint,
         partition: cython.uint,
         txn_seq: cython.ulonglong,
-        head: bytes,
-        rest: bytes | memoryview,
-    ) -> bytes:
-        """Return the entry header followed by `head`. The entry is complete with `rest` after that.
+        base_offset: cython.ulonglong,
+        batch: Buffer,
+    ) -> tuple[bytes, Buffer]:
+        """Return the entry in two parts. The batch in it has `base_offset`, and `term` as its leader epoch.
 
         Args:
             claim: The durable position to record.
-            head: The first `ASSIGNED_BYTES` of the record batch.
-            rest: Its other bytes.
         """
-        entry: bytearray = self._entry
-        _put(entry, 8, 4, _HEAD_BYTES + len(rest))
-        _put(entry, 12, 4, partition)
-        _put(entry, 16, 4, term)
-        _put(entry, 20, 8, txn_seq)
-        _put(entry, 28, 4, claim)
+        prefix: bytes
+        rest: Any
+        if type(batch) is bytes and len(batch) < JOIN_BELOW_BYTES:
+            prefix = batch
+            rest = prefix[_PREFIX_BYTES:]
+        else:
+            view = memoryview(batch)
+            prefix, rest = view[:_PREFIX_BYTES].tobytes(), view[_PREFIX_BYTES:]
+        size: cython.Py_ssize_t = _PREFIX_BYTES + len(rest)
+        guarded: bytearray = self._guarded
+        _put(guarded, 8, 4, size)
+        _put(guarded, 12, 4, partition)
+        _put(guarded, 16, 4, term)
+        _put(guarded, 20, 8, txn_seq)
+        _put(guarded, 28, 4, claim)
+        _put(guarded, _BATCH_AT, 8, base_offset)
+        _put(guarded, _BATCH_AT + 8, 4, size - _LOG_OVERHEAD)
+        _put(guarded, _BATCH_AT + 12, 4, term)
         at: cython.Py_ssize_t
-        for at in range(_HEAD_BYTES):
-            byte: cython.uchar = head[at]
-            entry[_HEAD_AT + at] = byte
-        _put(entry, 0, 4, crc32c(rest[_REST_GUARDED], crc32c(self._after_crc, salt ^ position)))
-        return bytes(entry)
+        for at in range(ASSIGNED_BYTES, _PREFIX_BYTES):
+            byte: cython.uchar = prefix[at]
+            guarded[_BATCH_AT + at] = byte
+        _put(guarded, 0, 4, crc32c(self._after_crc, salt ^ position))
+        return bytes(guarded), rest
 
 
 @cython.cfunc

@@ -18,9 +18,6 @@ from storage.segment.format import CorruptLog
 BYTES_PER_RUN: Final = 24
 NO_TIMESTAMP: Final = -1
 
-Undo = tuple[int, int, int, bool]
-"""`runs`, the number of `epochs`, `max_timestamp` and `has_untimed` before an `add`."""
-
 
 class OffsetIndex:
     """Offsets, positions and timestamps of one partition in one segment.
@@ -93,20 +90,20 @@ class OffsetIndex:
         self.runs += 1
         return True
 
-    def roll_back(self, base_offset: int, size: int, undo: Undo) -> None:
-        """Undo the last `add`, of an entry of `size` bytes."""
-        runs, terms, timestamp, self.has_untimed = undo
+    def roll_back(self, base_offset: int, size: int, max_timestamp: int, has_untimed: bool) -> None:
+        """Undo the last `add`, of an entry of `size` bytes. The last two arguments are the fields' values before it."""
         self.end_offset = base_offset
         self.size_bytes -= size
-        self.max_timestamp = timestamp
-        del self.epochs[terms:]
-        if self.runs > runs:
+        self.max_timestamp, self.has_untimed = max_timestamp, has_untimed
+        if self.epochs[-1][1] == base_offset:
+            self.epochs.pop()
+        if self.bases[-1] == base_offset:
             for part in (self.bases, self.positions, self.sizes, self.timestamps):
                 part.pop()
             self.runs -= 1
         else:
             self.sizes[-1] -= size
-            self.timestamps[-1] = timestamp
+            self.timestamps[-1] = max_timestamp
 
     # Footers and checkpoints.
 

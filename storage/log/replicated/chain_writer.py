@@ -23,7 +23,7 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Final, Literal
+from typing import Any, Final, Literal
 
 from msgspec import Struct
 from typing_extensions import Buffer
@@ -41,7 +41,7 @@ from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.sealer import Sealer
 from storage.log.transactions import RangeTransactions
 from storage.segment.cache import SegmentCache
-from storage.segment.entry_framing import EntryFramer
+from storage.segment.entry_framing import JOIN_BELOW_BYTES, EntryFramer
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,
@@ -75,14 +75,12 @@ SLOW_FLUSHES: Final = 8
 A commit must wait for an early flush in flight before it starts its own, which on a slow device costs more than it
 saves.
 """
-JOIN_BELOW_BYTES: Final = 4096
-"""If a write's buffers are smaller than this on average, joining them is cheaper than a long I/O vector."""
 _PAYLOAD: Final = attrgetter("payload")
 
-Unwritten = tuple[Uncommitted, bytes, bytes | memoryview, int, int]
-"""(record, first `ASSIGNED_BYTES` of the batch, its rest, txn_seq, max timestamp).
+Unwritten = tuple[Uncommitted, Any, int, int]
+"""(record, batch, txn_seq, max timestamp), or for a control entry (record, payload, flag, 0).
 
-For a control entry: (record, payload, b"", flag, 0).
+The batch gets its base offset and leader epoch when it is written.
 """
 
 
@@ -228,20 +226,20 @@ class ChainWriter(RangeChain, ABC):
         salt, run_bytes, remember = segment.salt, self.config.run_bytes, self._uncommitted.append
         frame = self._framer.frame
         buffers: list[Buffer] = []
-        for record, head, rest, detail, timestamp in entries:
+        for record, data, detail, timestamp in entries:
             record.index = index = index + 1
             if position >= sample_at:
                 sample_at = numbering.add(index, position, term)
-            log, size = record.log, record.size
+            log = record.log
             if log is not None:
-                buffers += (frame(salt, position, claim, term, log.partition, detail, head, rest), rest)
+                buffers += frame(salt, position, claim, term, log.partition, detail, record.base_offset, data)
             else:
-                buffers.append(encode_control_entry(detail, head, term, claim, salt, position))
+                buffers.append(encode_control_entry(detail, data, term, claim, salt, position))
                 if detail == MEMBERS_FLAG:
-                    numbering.members.append((index, head))
+                    numbering.members.append((index, data))
             record.into_index(segment, position, term, timestamp, run_bytes)
             remember(record)
-            position += size
+            position += record.size
         self._written_index = numbering.last_index = index
         segment.entries += len(entries)
         if position > segment.allocated:

@@ -55,7 +55,6 @@ from storage.segment.layout import (
 )
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, EntryLike
 from storage.segment.payloads import (
-    BATCH_AT,
     BadPayload,
     Batch,
     LossTerms,
@@ -70,7 +69,6 @@ from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import LOG_OVERHEAD, BatchHeader, pack_assigned
 
 _FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
-_REST_AT: Final = BATCH_AT + ASSIGNED_BYTES
 CLOSING_ITEM_BYTES: Final = 96
 """At least what one transaction or one loss term adds to the log, even in an entry of its own."""
 RETRY_FRACTION: Final = 8
@@ -273,8 +271,7 @@ class RangeReplica(ChainWriter):
             record.producer_before = log.producers.update(header, base_offset, self._queued_at_ms)
         if txn_seq:
             record.transaction = (producer_id, header.producer_epoch, txn_seq)
-        head = pack_assigned(base_offset, header.size_bytes - LOG_OVERHEAD, self.term)
-        entry = (record, head, memoryview(batch)[ASSIGNED_BYTES:], txn_seq, header.max_timestamp)
+        entry = (record, batch, txn_seq, header.max_timestamp)
         if log in queue:
             queue[log].append(entry)
         else:
@@ -393,7 +390,7 @@ class RangeReplica(ChainWriter):
         for content in closing:
             payload = encode_transaction_entry(content)
             record = Uncommitted(None, 0, 0, control_entry_size(payload), self._written_lsn, closing=content)
-            entries.append((record, payload, b"", TRANSACTION_FLAG, 0))
+            entries.append((record, payload, TRANSACTION_FLAG, 0))
         flush = self._queue_needs_flush
         if not self._submit(entries, flush):
             self._roll_back_queue(self._not_leading())
@@ -413,11 +410,7 @@ class RangeReplica(ChainWriter):
         leader = self._leader
         assert leader is not None
         if not leader.append_alone(len(entries)):
-            payloads = [
-                head if record.log is None else encode_batch(record.log.partition, txn_seq, head, rest)
-                for record, head, rest, txn_seq, _ in entries
-            ]
-            if not leader.propose(payloads, 0 if flush else self.config.flush_linger_ms):
+            if not leader.propose(self._payloads(entries), 0 if flush else self.config.flush_linger_ms):
                 return False
         entries[-1][0].lsn = self._written_lsn = self.appended_lsn
         self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False
@@ -427,6 +420,16 @@ class RangeReplica(ChainWriter):
             self.fail(error)
             return False
         return True
+
+    def _payloads(self, entries: list[Unwritten]) -> list[bytes]:
+        """Encode entries for the other replicas."""
+        payloads = []
+        for record, data, txn_seq, _ in entries:
+            if record.log is not None:
+                head = pack_assigned(record.base_offset, len(data) - LOG_OVERHEAD, self.term)
+                data = encode_batch(record.log.partition, txn_seq, head, memoryview(data)[ASSIGNED_BYTES:])
+            payloads.append(data)
+        return payloads
 
     def _roll_back_queue(self, error: KafkaError) -> None:
         """Discard the entries that are not written, and give `error` to those who wait for them."""
@@ -494,7 +497,7 @@ class RangeReplica(ChainWriter):
             payload = encode_roll(roll)
             record = Uncommitted(None, 0, 0, control_entry_size(payload))
             self.appended_lsn += 1
-            if self._submit([(record, payload, b"", ROLL_FLAG, 0)], True):
+            if self._submit([(record, payload, ROLL_FLAG, 0)], True):
                 self._roll_at = HEADER_BLOCK_BYTES + self.config.segment_bytes
                 self._roll_into(child, roll)
                 parent.file().drain()  # The child must never have entries while its parent lacks some.
@@ -636,21 +639,20 @@ class RangeReplica(ChainWriter):
                 if log is None or header.base_offset != log.end_offset:
                     raise self._misplaced(content)
                 record = Uncommitted.of_batch(log, header, content.txn_seq, lsn, now_ms)
-                head, rest = payload[BATCH_AT:_REST_AT], content.data[ASSIGNED_BYTES:]
-                unwritten.append((record, head, rest, content.txn_seq, header.max_timestamp))
+                unwritten.append((record, content.data, content.txn_seq, header.max_timestamp))
                 continue
             record = Uncommitted(None, 0, 0, control_entry_size(payload), lsn)
             if content is None:
-                unwritten.append((record, payload, b"", _FLAG_OF[entry.kind], 0))
+                unwritten.append((record, payload, _FLAG_OF[entry.kind], 0))
             elif isinstance(content, Roll):
-                self._write_entries([*unwritten, (record, payload, b"", ROLL_FLAG, 0)], term)
+                self._write_entries([*unwritten, (record, payload, ROLL_FLAG, 0)], term)
                 unwritten = []
                 self._file.drain()  # The child must never have entries while its parent lacks some.
                 self._roll_into(self._make_child(content, entry.index, term), content)
             else:
                 record.closing = content
                 self._closing.uncommitted.append(content)
-                unwritten.append((record, payload, b"", TRANSACTION_FLAG, 0))
+                unwritten.append((record, payload, TRANSACTION_FLAG, 0))
         if unwritten:
             self._write_entries(unwritten, term)
         if step:

@@ -16,7 +16,6 @@ from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
 from storage.log.transactions import AbortedRange, RangeTransactions
 from storage.segment.format import ENTRY_HEADER_BYTES
-from storage.segment.index import Undo
 from storage.segment.payloads import Outcomes, Prepare, TxnKey
 from storage.segment.producers import ProducerState
 from storage.segment.segment_file import Segment
@@ -41,7 +40,9 @@ class Uncommitted(Struct, eq=False):
     """0 until the entry is written."""
     segment: Segment | None = None
     position: int = 0
-    undo: Undo = (0, 0, 0, False)
+    timestamp_before: int = 0
+    untimed_before: bool = False
+    """These two are the `max_timestamp` and `has_untimed` of the partition's index before this entry."""
     roll: Rolled | None = None
     closing: Prepare | Outcomes | None = None
     term: int = 0
@@ -86,7 +87,7 @@ class Uncommitted(Struct, eq=False):
         if index is None or not index.runs:
             index = segment.index_of(log.partition, self.base_offset)
             log.add_index(index)
-        self.undo = (index.runs, len(index.epochs), index.max_timestamp, index.has_untimed)
+        self.timestamp_before, self.untimed_before = index.max_timestamp, index.has_untimed
         if index.add(self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes):
             segment.runs += 1
 
@@ -102,8 +103,9 @@ class Uncommitted(Struct, eq=False):
         if segment is None:
             return
         index = segment.indexes[log.partition]
-        segment.runs -= index.runs - self.undo[0]
-        index.roll_back(self.base_offset, self.size, self.undo)
+        runs = index.runs
+        index.roll_back(self.base_offset, self.size, self.timestamp_before, self.untimed_before)
+        segment.runs -= runs - index.runs
         if not index.runs:
             log.roll_back_index()
             del segment.indexes[log.partition]

@@ -85,7 +85,7 @@ MUTANTS = [
             (
                 Uncommitted,
                 "roll_back",
-                "index.roll_back(self.base_offset, self.size, self.undo)",
+                "index.roll_back(self.base_offset, self.size, self.timestamp_before, self.untimed_before)",
                 "index.end_offset = self.base_offset",
             ),
         ),
