@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import islice
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,7 +49,6 @@ from storage.io.clock import Scheduler
 from txn.participant.partition import Partition
 from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
-from wire.errors import KafkaError
 
 BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
 """`MetadataGroup.begin_confirmation`."""
@@ -321,13 +321,12 @@ class RequestRouter:
     def _join(self, call: Call, request: Any, deadline_ms: int) -> Steps[None]:
         """Join the request's transaction at the ranges that it has not written to yet, then write."""
         unjoined: Unjoined = defaultdict(list)
-        find_unjoined = self.participants.find_unjoined
-        for number, (partition, records) in enumerate(self._batches(call, request), 1):
-            find_unjoined(partition, records or b"", unjoined)
-            if not number % CHECKED_PER_STEP:
-                yield 5 * CHECKED_PER_STEP
-        refused: dict[tuple[int, int], KafkaError] = {}
-        call.refused_producers = refused
+        batches = self._batches(call, request)
+        while len(some := list(islice(batches, CHECKED_PER_STEP))) == CHECKED_PER_STEP:
+            self.participants.find_unjoined(some, unjoined)
+            yield 5 * CHECKED_PER_STEP
+        self.participants.find_unjoined(some, unjoined)
+        refused = call.refused_producers = {}
         if not unjoined:
             self._write(call, request)
             return
@@ -397,8 +396,9 @@ class RequestRouter:
         for data in request.topic_data:
             topic = self.topics.get_by_id(data.topic_id) if by_id else self.topics.get(data.name)
             partitions = topic.partitions if topic is not None else []
+            count = len(partitions)
             for part in data.partition_data:
-                if 0 <= part.index < len(partitions):
+                if 0 <= part.index < count:
                     yield partitions[part.index], part.records
 
 

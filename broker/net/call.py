@@ -11,11 +11,12 @@ Other requests run between the slices, so state that was read before a yield may
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import partial, wraps
-from types import GeneratorType, MappingProxyType
+from types import GeneratorType
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
+from msgspec import Struct, field
 from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
@@ -23,7 +24,7 @@ from broker.net.pacing import BUDGET_US, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from broker.security.caller import Caller
 from broker.security.login import Login
-from broker.security.visibility import UNRESTRICTED
+from broker.security.visibility import UNRESTRICTED, Visibility
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.admin import private_api
@@ -47,8 +48,6 @@ ENTITY_COST_US: Final = 10
 INLINE_RESPONSE_ENTITIES: Final = 1_000
 """A response with more nested messages than this is encoded in a worker thread."""
 
-_NO_REFUSALS: Final[Mapping[tuple[int, int], KafkaError]] = MappingProxyType({})
-
 
 class _Deferred:
     """A nested message that cannot be built until its generators have been consumed."""
@@ -60,82 +59,42 @@ class _Deferred:
         self.fields = fields
 
 
-class Call:
+class Call(Struct, eq=False):
     """A request that must get exactly one of `answer`, `answer_raw` and `answer_nothing`."""
 
-    __slots__ = (
-        "_deliver",
-        "_entities",
-        "_has_deferred",
-        "_pacer",
-        "abandoned",
-        "answered",
-        "api_key",
-        "caller",
-        "client_id",
-        "correlation_id",
-        "disconnect",
-        "first_sequences",
-        "login",
-        "meter",
-        "read_ahead",
-        "refused_producers",
-        "rewrites",
-        "size_bytes",
-        "started_s",
-        "stats",
-        "version",
-        "visibility",
-    )
-
-    def __init__(
-        self,
-        api_key: int,
-        version: int,
-        correlation_id: int,
-        client_id: str | None,
-        caller: Caller,
-        deliver: Deliver,
-        disconnect: Callable[[str], None],
-        pacer: Pacer,
-        size_bytes: int = 0,
-        read_ahead: ReadAhead | None = None,
-        first_sequences: dict[Hashable, int] | None = None,
-        stats: ApiStats | None = None,
-    ) -> None:
-        self.stats = stats or ApiStats()
-        """The counters of this request's API. A handler that uses `answer_raw` counts its error codes itself."""
-        self.started_s = stopwatch()
-        self.api_key = api_key
-        self.version = version
-        self.correlation_id = correlation_id
-        self.client_id = client_id or ""
-        self.caller = caller
-        self.visibility = UNRESTRICTED
-        """Which names the caller may see. For handlers that report on the whole node or cluster."""
-        self.login: Login | None = None
-        """The connection's SASL state; None if its listener does not use SASL."""
-        self.rewrites: tuple[Rewrite, ...] = ()
-        """Applied in order to the encoded response; see `broker.net.gate`."""
-        self.answered = False
-        self.abandoned = False
-        """The connection is gone. The handler may stop, because its response would be dropped."""
-        self.disconnect = disconnect
-        """Closes the connection with the given reason, for failures that the response cannot express."""
-        self.size_bytes = size_bytes
-        """The size of the request on the wire."""
-        self.meter = pacer.meter
-        """The work that the connection has done in this event-loop iteration."""
-        self.read_ahead = read_ahead
-        """The connection's read-ahead cache, used by Fetch."""
-        self.first_sequences = {} if first_sequences is None else first_sequences
-        """The connection's batches that failed with a retriable error, used by Produce."""
-        self.refused_producers = _NO_REFUSALS
-        """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
-        self._deliver = deliver
-        self._pacer = pacer
-        self._entities = 0
-        self._has_deferred = False
+    api_key: int
+    version: int
+    correlation_id: int
+    client_id: str
+    caller: Caller
+    _deliver: Deliver
+    disconnect: Callable[[str], None]
+    """Closes the connection with the given reason, for failures that the response cannot express."""
+    _pacer: Pacer
+    meter: Meter
+    """The work that the connection has done in this event-loop iteration. It belongs to the pacer."""
+    size_bytes: int = 0
+    """The size of the request on the wire."""
+    read_ahead: ReadAhead | None = None
+    """The connection's read-ahead cache, used by Fetch."""
+    first_sequences: dict[Hashable, int] = {}
+    """The connection's batches that failed with a retriable error, used by Produce."""
+    stats: ApiStats = field(default_factory=ApiStats)
+    """The counters of this request's API. A handler that uses `answer_raw` counts its error codes itself."""
+    login: Login | None = None
+    """The connection's SASL state; None if its listener does not use SASL."""
+    started_s: float = field(default_factory=stopwatch)
+    visibility: Visibility = UNRESTRICTED
+    """Which names the caller may see. For handlers that report on the whole node or cluster."""
+    rewrites: tuple[Rewrite, ...] = ()
+    """Applied in order to the encoded response; see `broker.net.gate`."""
+    answered: bool = False
+    abandoned: bool = False
+    """The connection is gone. The handler may stop, because its response would be dropped."""
+    refused_producers: dict[tuple[int, int], KafkaError] = {}
+    """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
+    _entities: int = 0
+    _has_deferred: bool = False
 
     @property
     def client_host(self) -> str:

@@ -253,8 +253,8 @@ class Session:
             self.lost()
 
     def _dispatch(self, request: Request) -> None:
-        key, version = request.api_key, request.api_version
-        self._pacer.meter.spent_us += REQUEST_COST_US
+        key, version, pacer = request.api_key, request.api_version, self._pacer
+        pacer.meter.spent_us += REQUEST_COST_US
         caller, client_id = self.caller, request.client_id
         if self._login is not None or self._access.authorizer.enabled:
             refusal = self._refusal(key)
@@ -274,17 +274,18 @@ class Session:
             key,
             version,
             request.correlation_id,
-            client_id,
+            client_id or "",
             caller,
             self._answered,
             self.close,
-            self._pacer,
+            pacer,
+            pacer.meter,
             request.size_bytes,
             self._read_ahead,
             self._first_sequences,
             self._request_stats[key],
+            self._login,
         )
-        call.login = self._login
         self._calls[call] = request
         if key not in LONG_POLLS:
             self._unfinished += 1

@@ -57,7 +57,7 @@ class _UnusualRequestError(Exception):
 class _Cursor:
     """Reads the fields of one request. Each method raises `_UnusualRequestError` at the end of the data."""
 
-    _source: bytes | memoryview
+    _source: memoryview
     _data: cython.const[cython.uchar][::1]
     _position: cython.Py_ssize_t
     _left: cython.Py_ssize_t
@@ -65,7 +65,7 @@ class _Cursor:
     _flexible: cython.bint
 
     def __init__(self, body: bytes | memoryview, flexible: cython.bint, max_items: cython.longlong) -> None:
-        self._source = body
+        self._source = memoryview(body)
         self._data = body
         self._position = 0
         self._left = len(body)
@@ -118,7 +118,7 @@ class _Cursor:
     @cython.cfunc
     def copy(self, size: cython.longlong) -> bytes:
         start: cython.Py_ssize_t = self._skip(size)
-        return bytes(self._source[start : start + size])
+        return self._source[start : start + size].tobytes()
 
     @cython.cfunc
     def nullable_bytes(self) -> bytes | None:
@@ -170,7 +170,7 @@ class ProduceDecoder:
         try:
             _set(request, "transactional_id", cursor.nullable_string())
             _set(request, "acks", cursor.integer(2))
-            _set(request, "timeout", timedelta(0, 0, cursor.integer(4) * 1000))
+            _set(request, "timeout", _duration(cursor.integer(4)))
             _set(request, "topic_data", tuple([self._topic(cursor) for _ in range(cursor.array_length())]))
             cursor.end_of_struct()
         except (_UnusualRequestError, UnicodeDecodeError):
@@ -198,6 +198,11 @@ class ProduceDecoder:
         _set(topic, "partition_data", tuple(partitions))
         cursor.end_of_struct()
         return topic
+
+
+@lru_cache(maxsize=64)
+def _duration(milliseconds: int) -> timedelta:
+    return timedelta(milliseconds=milliseconds)
 
 
 @lru_cache(maxsize=1024)

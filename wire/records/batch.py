@@ -45,8 +45,6 @@ _PREFIX: Final = struct.Struct(">qii")
 pack_assigned: Final = _PREFIX.pack
 """Encodes the start of a batch from its base offset, `batchLength` and leader epoch. The CRC does not cover it."""
 _MAGIC_AT: Final = 16
-_PRODUCER: Final = struct.Struct(">16xb4xh20xqh8x")
-"""magic, attributes, producer id, producer epoch"""
 _CRC: Final = struct.Struct(">I")
 
 # The one record of a control batch: length, attributes, timestamp delta, offset delta, then key (version 0,
@@ -128,15 +126,6 @@ def parse_header(buffer: Buffer, position: int = 0) -> BatchHeader:
             f"{header.record_count} records with last offset delta {header.last_offset_delta}",
         )
     return header
-
-
-def transactional_producer(batch: Buffer) -> tuple[int, int] | None:
-    """Return (producer id, epoch) if the batch's header says that it is transactional. Validates nothing else."""
-    try:
-        magic, attributes, producer_id, epoch = _PRODUCER.unpack_from(batch)
-    except struct.error:
-        return None
-    return (producer_id, epoch) if attributes & TRANSACTIONAL_BIT and magic == MAGIC else None
 
 
 def _short_header(buffer: Buffer, position: int) -> KafkaError:

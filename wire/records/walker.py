@@ -17,11 +17,15 @@ from typing import Any
 
 import cython
 from crc32c import crc32c
+from typing_extensions import Buffer
 
 from wire.records.batch import BATCH_HEADER_SIZE, CRC_START, TRANSACTIONAL_BIT, BatchHeader
 
 INT64_MAX = cython.declare(cython.longlong, 0x7FFFFFFFFFFFFFFF)
 UINT32_MAX = cython.declare(cython.longlong, 0xFFFFFFFF)
+_HEADER_BYTES = cython.declare(cython.Py_ssize_t, BATCH_HEADER_SIZE)
+_CRC_START = cython.declare(cython.Py_ssize_t, CRC_START)
+_TRANSACTIONAL = cython.declare(cython.longlong, TRANSACTIONAL_BIT)
 RELEASE_GIL_BYTES = cython.declare(cython.Py_ssize_t, 1 << 20)
 """Longer walks release the GIL. Short ones keep it, because getting it back can take longer than the walk."""
 
@@ -292,7 +296,7 @@ def accept_plain_batch(batch: bytes, rules: Any, now_ms: cython.longlong) -> Bat
         rules: `wire.records.validation.RecordRules` that neither set the append time nor ask for compression.
     """
     size: cython.Py_ssize_t = len(batch)
-    if size <= BATCH_HEADER_SIZE or size > rules.max_message_bytes:
+    if size <= _HEADER_BYTES or size > rules.max_message_bytes:
         return None
     # The positions are those of the fields of `BatchHeader`.
     attributes: cython.longlong = _signed(batch, 21, 2)
@@ -302,7 +306,7 @@ def accept_plain_batch(batch: bytes, rules: Any, now_ms: cython.longlong) -> Bat
     count: cython.longlong = _signed(batch, 57, 4)
     crc: cython.longlong = _signed(batch, 17, 4) & UINT32_MAX
     if producer_id >= 0:
-        if epoch < 0 or sequence < 0 or (attributes != 0 and attributes != TRANSACTIONAL_BIT):
+        if epoch < 0 or sequence < 0 or (attributes != 0 and attributes != _TRANSACTIONAL):
             return None
     elif producer_id != -1 or attributes != 0:
         return None
@@ -312,7 +316,7 @@ def accept_plain_batch(batch: bytes, rules: Any, now_ms: cython.longlong) -> Bat
         or _signed(batch, 16, 1) != 2
         or count <= 0
         or _signed(batch, 23, 4) != count - 1
-        or crc != crc32c(batch[CRC_START:])
+        or crc != crc32c(batch[_CRC_START:])
     ):
         return None
 
@@ -336,7 +340,22 @@ def accept_plain_batch(batch: bytes, rules: Any, now_ms: cython.longlong) -> Bat
     # fmt: on
 
 
+def transactional_producer(batch: Buffer | None) -> tuple[int, int] | None:
+    """Return (producer id, epoch) if the batch's header says that it is transactional. Validates nothing else."""
+    if batch is None:
+        return None
+    header: bytes = batch if type(batch) is bytes else memoryview(batch)[:_HEADER_BYTES].tobytes()
+    if (
+        len(header) < _HEADER_BYTES
+        or _signed(header, 16, 1) != 2
+        or not _signed(header, 21, 2) & _TRANSACTIONAL
+    ):
+        return None
+    return _signed(header, 43, 8), _signed(header, 51, 2)
+
+
 @cython.cfunc
+@cython.inline
 def _signed(data: bytes, position: cython.Py_ssize_t, size: cython.Py_ssize_t) -> cython.longlong:
     """Read a big-endian signed integer of up to 8 bytes."""
     byte: cython.longlong = data[position]

@@ -53,7 +53,7 @@ _Validated = tuple[BatchHeader, Buffer] | KafkaError
 
 @stepwise
 def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None]:
-    state = ProduceState(call, request, node.scheduler.now_ms(), node.cluster)
+    state = ProduceState(call, request.transactional_id, request.acks, node.scheduler.now_ms(), node.cluster)
     has_valid_acks = state.acks in (-1, 0, 1)
     by_id = call.version >= TOPIC_ID_VERSION
     find_topic = node.topics.get_by_id if by_id else node.topics.get

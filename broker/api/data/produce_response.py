@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from msgspec import Struct
+
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.metadata.cluster_view import NO_NODE, ReplicaWait, on_listener
@@ -13,57 +15,35 @@ from storage.log.replicated.replica import RangeReplica
 from txn.participant.partition import Partition
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult, encode_produce_response
 from wire.errors import ErrorCode, KafkaError
-from wire.request_types import ProduceRequest
 
 MAX_RECORD_ERRORS = 10_000
 """The limit for the `record_errors` of all partitions in one response."""
 
 
-class ProduceState:
+class ProduceState(Struct, eq=False):
     """What one request has appended, and how many logs it is still waiting for."""
 
-    __slots__ = (
-        "acks",
-        "call",
-        "durable",
-        "durable_at",
-        "entities",
-        "failed",
-        "now_ms",
-        "paused_at",
-        "record_errors_left",
-        "redirected",
-        "replica_waits",
-        "results",
-        "transactional",
-        "transactional_id",
-        "view",
-        "waiting",
-        "written",
-    )
-
-    def __init__(self, call: Call, request: ProduceRequest, now_ms: int, view: RangesView) -> None:
-        self.call = call
-        self.view = view
-        self.transactional_id: str | None = request.transactional_id
-        self.acks: int = request.acks
-        self.now_ms = now_ms
-        self.results: list[ProduceTopicResult] = []
-        self.durable_at: dict[RangeReplica, int] = {}
-        self.replica_waits: dict[RangeReplica, ReplicaWait] = {}
-        """The logs whose `min.insync.replicas` asks for more than a commit."""
-        self.transactional: set[RangeReplica] = set()
-        self.durable = False
-        """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
-        self.failed: dict[RangeReplica, Exception] = {}
-        self.written: list[tuple[ProducePartitionResult, Partition, RangeReplica]] = []
-        self.waiting = 0
-        self.paused_at: set[tuple[RangeReplica, int]] = set()
-        self.record_errors_left = MAX_RECORD_ERRORS
-        self.entities = 0
-        """The number of topics and partitions in the response."""
-        self.redirected: list[ProducePartitionResult] = []
-        """The results that name another leader, whose address the response must carry (KIP-951)."""
+    call: Call
+    transactional_id: str | None
+    acks: int
+    now_ms: int
+    view: RangesView
+    results: list[ProduceTopicResult] = []
+    durable_at: dict[RangeReplica, int] = {}
+    replica_waits: dict[RangeReplica, ReplicaWait] = {}
+    """The logs whose `min.insync.replicas` asks for more than a commit."""
+    transactional: set[RangeReplica] = set()
+    durable: bool = False
+    """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
+    failed: dict[RangeReplica, Exception] = {}
+    written: list[tuple[ProducePartitionResult, Partition, RangeReplica]] = []
+    waiting: int = 0
+    paused_at: set[tuple[RangeReplica, int]] = set()
+    record_errors_left: int = MAX_RECORD_ERRORS
+    entities: int = 0
+    """The number of topics and partitions in the response."""
+    redirected: list[ProducePartitionResult] = []
+    """The results that name another leader, whose address the response must carry (KIP-951)."""
 
     def name_leader(self, partition: Partition | None, result: ProducePartitionResult) -> None:
         """Add the partition's current leader to a failed result, if it is known."""

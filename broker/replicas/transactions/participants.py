@@ -6,7 +6,7 @@ Each has a `Participant` for the length of one term. It is created when it is fi
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
 from typing_extensions import Buffer
@@ -23,7 +23,7 @@ from txn.messages import Scope
 from txn.participant.participant import Inquiry, Participant, Producer, Writer, Written
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
-from wire.records.batch import transactional_producer
+from wire.records.walker import transactional_producer
 
 Unjoined = defaultdict[tuple[object, Producer], list[Partition]]
 """By log and producer: the partitions of a Produce request that need a Join."""
@@ -152,20 +152,20 @@ class RangeParticipants:
 
     # Before the Produce handler runs.
 
-    def find_unjoined(self, partition: Partition, records: Buffer, found: Unjoined) -> None:
-        """Add the partition if it is led here and the batch's transaction may not write to it yet."""
-        producer = transactional_producer(records)  # The Produce handler reports a malformed batch.
-        if producer is None:
-            return
-        log = partition.log
-        participant = self._by_log.get(log)
-        if participant is not None:
-            writer = participant.writers.get(producer)
-            if writer is not None and partition.index in writer.joined:
-                return
-        elif not self._view.leads(partition):
-            return
-        found[log, producer].append(partition)
+    def find_unjoined(self, batches: Iterable[tuple[Partition, Buffer | None]], found: Unjoined) -> None:
+        """Add the partitions that are led here and that their batch's transaction may not write to yet."""
+        for partition, records in batches:
+            producer = transactional_producer(records)  # The Produce handler reports a malformed batch.
+            if producer is None:
+                continue
+            log = partition.log
+            participant = self._by_log.get(log)
+            if participant is not None:
+                writer = participant.writers.get(producer)
+                if writer is None or partition.index not in writer.joined:
+                    found[log, producer].append(partition)
+            elif self._view.leads(partition):
+                found[log, producer].append(partition)
 
     def join(
         self,

@@ -410,7 +410,8 @@ class RangeReplica(ChainWriter):
         leader = self._leader
         assert leader is not None
         if not leader.append_alone(len(entries)):
-            if not leader.propose(self._payloads(entries), 0 if flush else self.config.flush_linger_ms):
+            linger_ms = 0 if flush else self.config.flush_linger_ms
+            if not leader.propose(self._payloads(entries), linger_ms):
                 return False
         entries[-1][0].lsn = self._written_lsn = self.appended_lsn
         self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False

@@ -305,8 +305,7 @@ class RangeLeader(Leader):
         request = envelope.message
         sequence, value = request.arguments
         call = _Call(self, envelope, refused)
-        fields = SimpleNamespace(transactional_id=request.transactional_id, acks=-1)
-        state = _ProduceState(call, fields, 0, self._node)
+        state = _ProduceState(call, request.transactional_id, -1, 0, self._node)
         part = SimpleNamespace(index=partition.index, records=None)
         validated = _header(request.producer, sequence), value
         result = fault_point("produce.append").function(self._node, state, _TOPIC, "", part, validated)

@@ -180,9 +180,8 @@ def ask(world, request):
         told.append(private_api.decode_response(ApiKey.SEALOG_CLUSTER, frame[4:])[1])
 
     pacer = Pacer(world.scheduler, None, lambda _, step: step(), lambda: None)
-    call = Call(
-        ApiKey.SEALOG_CLUSTER, 0, 1, "sim", Caller(ANONYMOUS, "sim"), deliver, lambda reason: None, pacer
-    )
+    caller = Caller(ANONYMOUS, "sim")
+    call = Call(ApiKey.SEALOG_CLUSTER, 0, 1, "sim", caller, deliver, lambda reason: None, pacer, pacer.meter)
     handler.handle(world.context, call, request)
     world.scheduler.run_until(lambda: bool(told))
     return told[0]
