@@ -121,12 +121,22 @@ def publish_report(report: Path) -> None:
 @main.command("baseline")
 @click.argument("checkout", type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True))
 @click.option("--megabytes", default=150, show_default=True, help="Megabytes to produce in each run.")
+@click.option(
+    "--transactions", is_flag=True, help="Compare the CPU time of transactions on three nodes instead."
+)
+@click.option("--seconds", default=3.0, show_default=True, help="The length of each run of transactions.")
 @click.option("--rounds", default=5, show_default=True)
 @folder_option
-def against_baseline(checkout: Path, megabytes: int, rounds: int, data: Path | None) -> None:
+def against_baseline(
+    checkout: Path, megabytes: int, transactions: bool, seconds: float, rounds: int, data: Path | None
+) -> None:
     """Compare bulk produce throughput with another CHECKOUT of sealog, such as one from `git worktree add`."""
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
-        result = baseline.run(Path(place).resolve(), checkout, megabytes=megabytes, rounds=rounds)
+        folder = Path(place).resolve()
+        if transactions:
+            result = baseline.transactions(folder, checkout, seconds=seconds, rounds=rounds)
+        else:
+            result = baseline.bulk(folder, checkout, megabytes=megabytes, rounds=rounds)
     click.echo(render.markdown(result))
 
 

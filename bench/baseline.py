@@ -1,43 +1,29 @@
-"""Bulk produce of this checkout against another one, in alternating runs with the same warmed-up client."""
+"""This checkout against another one, in alternating runs with the same warmed-up client."""
 
 from __future__ import annotations
 
 import itertools
-import sys
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target, percentile
-from bench.setting import alternate
+from bench.setting import Samples, alternate
+from bench.systems.cluster import SealogCluster
 from bench.systems.sealog import SealogProcess
-from bench.systems.server_process import ServerProcess
 from bench.throughput import Throughput
 from bench.workloads.bulk import Case
 
 CASES = (Case(1024, 1), Case(1024, 12), Case(100, 12), Case(1024, 12, 0, "lz4"), Case(1024, 12, 0, "zstd"))
 MAX_LOSS_PERCENT = 10.0
 THIS, BASELINE = "this checkout", "baseline"
+TRANSACTIONS = {"topic": "txn", "partitions": 32, "width": 4, "producers": 16}
+MAX_CPU_RATIO = 0.5
 
 
-class _Baseline(ServerProcess):
-    """The broker of another checkout. Its settings are the defaults, so that older versions start too."""
-
-    start_timeout_s = stop_timeout_s = 120.0
-
-    def __init__(self, data: Path, checkout: Path) -> None:
-        super().__init__(data)
-        self._checkout = checkout
-
-    def command(self) -> Sequence[str]:
-        serve = [sys.executable, "-m", "broker", "serve", "--data", str(self.data), "--listen", self.address]
-        # `python -m broker` looks in the working directory first.
-        return ["sh", "-c", 'cd "$0" && exec "$@"', str(self._checkout), *serve]
-
-
-def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
-    """`checkout` is run by this interpreter, so its dependencies must be installed here."""
+def bulk(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
+    """Compare bulk produce on a single broker."""
     result = Result(
         "baseline",
         "Bulk produce against a baseline",
@@ -51,7 +37,7 @@ def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
     with (
         JavaLoad() as load,
         SealogProcess(folder / "this") as this,
-        _Baseline(folder / "baseline", checkout) as baseline,
+        SealogProcess(folder / "baseline", checkout=checkout) as baseline,
     ):
         brokers = {BASELINE: baseline, THIS: this}
 
@@ -73,5 +59,43 @@ def run(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
             cpu = [percentile([one.broker_cpu_ms for one in runs[name]], 50) for name in brokers]
             table.rows.append([str(case), *rates, loss, *cpu])
             result.targets.append(Target(f"loss: {case}, %", loss, MAX_LOSS_PERCENT, False))
+    result.tables.append(table)
+    return result
+
+
+def transactions(folder: Path, checkout: Path, *, seconds: float, rounds: int) -> Result:
+    """Compare the CPU time of a transaction on three nodes. Each version places its leaders and coordinators."""
+    result = Result(
+        "baseline-transactions",
+        "Transactions on three nodes against a baseline",
+        f"{TRANSACTIONS['producers']} producers write a 1 KB record to each of {TRANSACTIONS['width']} partitions "
+        f"per transaction, with replication factor 3. Medians of {rounds} alternating rounds of {seconds:g} s. "
+        "Latency and CPU time per transaction, over all nodes, are in milliseconds.",
+    )
+    table = Table("", ["version", "partitions", "transactions/s", "p50", "p99", "CPU"])
+    with (
+        JavaLoad() as load,
+        SealogCluster(folder / "this") as this,
+        SealogCluster(folder / "baseline", checkout=checkout) as baseline,
+    ):
+        clusters = {BASELINE: baseline, THIS: this}
+
+        def measure(spread: bool, name: str) -> dict[str, Any]:
+            return load.ask(
+                "concurrent", clusters[name], **TRANSACTIONS, spread=spread, seconds=seconds, warmup_s=0.5
+            )
+
+        for name, cluster in clusters.items():
+            load.ask("topic", cluster, topic="txn", partitions=TRANSACTIONS["partitions"], replication=3)
+            measure(True, name)  # warms up the JVM
+        for where, spread in ("adjacent", False), ("spread", True):
+            runs = alternate(list(clusters), rounds, partial(measure, spread))
+            times = {name: Samples.of_times(runs[name], "txn") for name in clusters}
+            for name, ms in times.items():
+                rate = percentile([one["per_second"] for one in runs[name]], 50)
+                table.rows.append([name, where, rate, ms.p50, ms.p99, ms.broker_cpu_ms])
+            cpu = times[THIS].broker_cpu_ms, times[BASELINE].broker_cpu_ms
+            what = f"CPU per transaction, {where} partitions"
+            result.targets.append(Target.ratio(what, *cpu, "ms", at_most=MAX_CPU_RATIO))
     result.tables.append(table)
     return result

@@ -62,7 +62,10 @@ def _start(node: ServerProcess) -> None:
 
 
 class SealogCluster(Cluster):
-    """A sealog cluster. `env` applies to all nodes; `rtt_ms` delays traffic between nodes, but not to clients."""
+    """A sealog cluster. `env` applies to all nodes; `rtt_ms` delays traffic between nodes, but not to clients.
+
+    `checkout` is as for `SealogProcess`.
+    """
 
     def __init__(
         self,
@@ -72,6 +75,7 @@ class SealogCluster(Cluster):
         env: Mapping[str, str] | None = None,
         rtt_ms: float = 0,
         settings: Mapping[str, object] | None = None,
+        checkout: Path | None = None,
     ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         own = {node: free_port() for node in range(1, size + 1)}
@@ -88,6 +92,7 @@ class SealogCluster(Cluster):
                         ],
                         **(settings or {}),
                     },
+                    checkout=checkout,
                 )
                 for node in own
             }

@@ -11,7 +11,7 @@ from bench.systems.server_process import ServerProcess
 
 class SealogProcess(ServerProcess):
     """A sealog broker. `settings` go into its configuration file; `program` is a command prefix, such as a
-    profiler.
+    profiler. `checkout` names another version of sealog, whose dependencies must be installed here.
     """
 
     start_timeout_s = 120.0
@@ -25,13 +25,20 @@ class SealogProcess(ServerProcess):
         env: Mapping[str, str] | None = None,
         settings: Mapping[str, object] | None = None,
         program: Sequence[str] = (),
+        checkout: Path | None = None,
     ) -> None:
         super().__init__(data, port=port, env=env)
         self.settings = dict(settings or {})
         self.program = list(program)
+        self._checkout = checkout
+        if checkout is not None:
+            # `python -m broker` looks in the working directory first.
+            self.program = ["sh", "-c", 'cd "$0" && exec "$@"', str(checkout), *program]
 
     def command(self) -> Sequence[str]:
-        args = ["serve", "--data", str(self.data), "--listen", self.address, "--admin-listen", "off"]
+        args = ["serve", "--data", str(self.data), "--listen", self.address]
+        if self._checkout is None:  # Older versions do not have this flag.
+            args += ["--admin-listen", "off"]
         if self.settings:
             file = self.data.with_name(f"{self.data.name}.toml")
             file.parent.mkdir(parents=True, exist_ok=True)
