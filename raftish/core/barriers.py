@@ -22,37 +22,28 @@ class BarrierResult(Struct, frozen=True):
     """The log is replicated up to this index. None if the node lost its leadership first."""
 
 
-class PendingBarriers:
-    def __init__(self) -> None:
-        self._waiting: deque[tuple[Any, int, int]] = deque()
-        """(context, index, round), oldest first. Neither index nor round ever decreases."""
-
-    def __len__(self) -> int:
-        return len(self._waiting)
+class PendingBarriers(deque[tuple[Any, int, int]]):
+    """(context, index, round), oldest first. Neither index nor round ever decreases."""
 
     @property
     def last_index(self) -> int:
         """The index that the newest barrier waits for."""
-        return self._waiting[-1][1]
+        return self[-1][1]
 
     @property
     def first_round(self) -> int:
         """The round that the oldest barrier waits for."""
-        return self._waiting[0][2]
-
-    def add(self, context: Any, index: int, barrier_round: int) -> None:
-        self._waiting.append((context, index, barrier_round))
+        return self[0][2]
 
     def complete(self, replicated_index: int, confirmed_round: int) -> list[BarrierResult]:
         """Remove and return the barriers that a majority has satisfied."""
         results = []
-        waiting = self._waiting
-        while waiting and waiting[0][1] <= replicated_index and waiting[0][2] <= confirmed_round:
-            context, index, _ = waiting.popleft()
+        while self and self[0][1] <= replicated_index and self[0][2] <= confirmed_round:
+            context, index, _ = self.popleft()
             results.append(BarrierResult(context, index))
         return results
 
     def fail_all(self) -> list[BarrierResult]:
-        results = [BarrierResult(context, None) for context, _, _ in self._waiting]
-        self._waiting.clear()
+        results = [BarrierResult(context, None) for context, _, _ in self]
+        self.clear()
         return results

@@ -31,6 +31,8 @@ class Entry(Struct, frozen=True):
 
 
 PAYLOAD: Final = attrgetter("payload")
+KIND: Final = attrgetter("kind")
+"""As a predicate, it is true for all but `Kind.NORMAL`."""
 
 
 class HardState(NamedTuple):

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from raftish.core import membership as members
-from raftish.core.entries import Entry, Kind
+from raftish.core.entries import KIND, Entry, Kind
 from raftish.core.membership import Membership, Memberships
 from raftish.core.messages import (
     NO_ROUND,
@@ -78,7 +78,7 @@ class Following:
         if first <= self._log.last_index:
             self._truncate(first)
         self._log.append(entries)
-        for entry in entries:
+        for entry in filter(KIND, entries):
             if entry.kind is Kind.MEMBERSHIP:
                 self._raft.memberships.append(entry.index, members.decode(entry.payload))
 

@@ -164,7 +164,7 @@ class Leadership:
         """Advance the commit index if a majority allows it. Returns whether it moved."""
         matches = {node: progress.match for node, progress in self.progress.items()}
         matches[self._id] = self._own_match()
-        index = self._raft.membership.majority_of(matches, 0)
+        index = self._raft.memberships.current.majority_of(matches, 0)
         if index <= self._raft.commit or not self._may_count(index):
             return False
         self._raft.commit_to(index)
@@ -220,7 +220,7 @@ class Leadership:
             return True
         contacts = {node: self.quiescence.last_contact_ms(node) for node in self.progress}
         contacts[self._id] = now_ms
-        last_contact_ms = self._raft.membership.majority_of(contacts, NEVER)
+        last_contact_ms = self._raft.memberships.current.majority_of(contacts, NEVER)
         self._quorum_until_ms = last_contact_ms + self._config.election_timeout_ms
         return now_ms < self._quorum_until_ms
 
@@ -228,7 +228,7 @@ class Leadership:
         """Start a barrier at the end of the log. Raises `NotNow` if too many are pending."""
         if len(self.barriers) >= self._config.max_pending_barriers:
             raise NotNow(f"{len(self.barriers)} barriers are pending")
-        self.barriers.add(context, self._log.last_index, self._barrier_round + 1)
+        self.barriers.append((context, self._log.last_index, self._barrier_round + 1))
         self._barrier_round_wanted = True
 
     def _send_barrier_round(self) -> None:
@@ -252,13 +252,13 @@ class Leadership:
         written = {node: max(progress.written, progress.match) for node, progress in self.progress.items()}
         # The driver writes this node's entries before it reports the barriers of the same output.
         written[self._id] = self._log.last_index
-        return self._raft.membership.majority_of(written, 0)
+        return self._raft.memberships.current.majority_of(written, 0)
 
     # fault point: raft.barrier-confirmed-round
     def _confirmed_round(self) -> int:
         rounds = {node: progress.barrier_round for node, progress in self.progress.items()}
         rounds[self._id] = self._barrier_round
-        return self._raft.membership.majority_of(rounds, 0)
+        return self._raft.memberships.current.majority_of(rounds, 0)
 
     # Leadership transfer.
 
@@ -364,12 +364,13 @@ class Leadership:
             prev_term = log.term_at(self._flush_index)
             if prev_term is not None:
                 self._send_append(node, progress, self._flush_index, prev_term, (), NO_ROUND)
-        commit = min(progress.match, raft.commit)
         # A follower that is flushing is told after its response, unless an append has carried the index by then.
-        if commit > progress.sent_commit and raft.announces_commits and progress.match >= self._flush_index:
-            # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
-            progress.sent_commit = commit
-            raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
+        if raft.announces_commits and progress.match >= self._flush_index:
+            commit = min(progress.match, raft.commit)
+            if commit > progress.sent_commit:
+                # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
+                progress.sent_commit = commit
+                raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
 
     def _send_append(
         self,
@@ -382,7 +383,9 @@ class Leadership:
     ) -> None:
         raft = self._raft
         # A probe is answered only when it is durable, and until then no other append goes to that follower.
-        flush = self._flush_index > progress.match or progress.stage is Stage.PROBE
+        # Entries that merely follow a requested flush must not start another one.
+        requested = max(progress.match, min(progress.flush_requested, prev_index))
+        flush = self._flush_index > requested or progress.stage is Stage.PROBE
         if flush:
             progress.flush_requested = prev_index + len(entries)
         if barrier_round:

@@ -41,6 +41,7 @@ class Outbox:
     def __init__(self, hard_state: HardState) -> None:
         self.hard_state = hard_state
         self.output = Output()
+        self.hard_state_is_durable = True
         self._changed = False
         self._hard_state_seq = 0
         """The `seq` of the output that carries, or will carry, the current hard state."""
@@ -53,10 +54,7 @@ class Outbox:
             self.hard_state = hard_state
             self._changed = True
             self._hard_state_seq = self._next_seq
-
-    @property
-    def hard_state_is_durable(self) -> bool:
-        return self._hard_state_seq <= self._persisted_seq
+            self.hard_state_is_durable = False
 
     def send(self, message: Message) -> None:
         self.output.messages.append(message)
@@ -74,6 +72,7 @@ class Outbox:
         if seq <= self._persisted_seq:
             return False
         self._persisted_seq = seq
+        self.hard_state_is_durable = self._hard_state_seq <= seq
         while self._held and self._held[0][0] <= seq:
             self.send(self._held.popleft()[1])
         return True

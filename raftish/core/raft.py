@@ -138,6 +138,8 @@ class Raft:
         self._granted: set[int] = set()
         self._refused: set[int] = set()
         self.outbox = Outbox(hard_state)
+        self.term = hard_state.term
+        """That of the hard state. Only `_begin_term` changes it."""
         self.liveness = liveness
         self.following = Following(self)
         self.suspicion = Suspicion(self)
@@ -157,10 +159,6 @@ class Raft:
         if self._is_electable() and self.membership.voters == {node_id} and not self.memberships.index:
             # This node has always been the only voter, so there is no other leader to wait for.
             self._start_election(transfer=False)
-
-    @property
-    def term(self) -> int:
-        return self.outbox.hard_state.term
 
     @property
     def loss_term(self) -> int:
@@ -317,12 +315,12 @@ class Raft:
         if not self.outbox.persisted(seq):
             return
         self.log.persisted(seq)
-        if self.outbox.hard_state_is_durable:
+        if waited and self.outbox.hard_state_is_durable:
             self._durable_loss_term = self.loss_term
             deferred, self._deferred = self._deferred, None
             if deferred is not None:
                 self.step(deferred, now_ms)
-        if self.role is Role.CANDIDATE and waited and self.outbox.hard_state_is_durable:
+        if waited and self.role is Role.CANDIDATE and self.outbox.hard_state_is_durable:
             self._count_vote(self.node_id, True)
         elif self.leadership is not None:
             self.leadership.advance_commit()
@@ -404,7 +402,7 @@ class Raft:
             self._become_follower(self.term, None)
 
     def _removal_is_committed(self) -> bool:
-        return self.node_id not in self.membership.voters and self.memberships.index <= self.commit
+        return self.node_id not in self.memberships.current.voters and self.memberships.index <= self.commit
 
     # Roles.
 
@@ -431,6 +429,7 @@ class Raft:
 
     def _begin_term(self, term: int, vote: int | None) -> None:
         self.outbox.set_hard_state(self.outbox.hard_state._replace(term=term, vote=vote))
+        self.term = term
         self.following.term_began()
         self.suspicion.term_began()
         self._deferred = None

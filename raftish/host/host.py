@@ -18,7 +18,7 @@ from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
-from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse, Message
+from raftish.core.messages import NO_ROUND, BarrierResponse, Heartbeat, HeartbeatResponse, Message
 from raftish.core.raft import Raft
 from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
@@ -151,8 +151,11 @@ class Host:
     def received(self, number: int, message: Message) -> None:
         group = self.groups.get(number)
         if group is not None and group.failure is None and message.target == self.node:
-            group.raft.step(message, self.scheduler.monotonic_ms())
-            if group not in self._woken:
+            raft = group.raft
+            raft.step(message, self.scheduler.monotonic_ms())
+            # The second follower's response usually finds that the first has completed the barrier.
+            is_surplus = type(message) is BarrierResponse and raft.leadership and not raft.leadership.barriers
+            if not is_surplus and group not in self._woken:
                 self.wake(group)
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
@@ -221,7 +224,8 @@ class Host:
         # A leader without followers has no use for timers.
         if (raft.leadership is None or raft.leadership.progress) and not raft.is_quiescent:
             self._ticking[group] = None
-            self._start_ticks()
+            if self._timer is None:
+                self._start_ticks()
             return
         self._ticking.pop(group, None)
         if raft.leadership is not None and raft.leadership.quiescence.misses_follower:
