@@ -178,6 +178,8 @@ class MemberChanges:
 
     def _record_directory_ids(self) -> None:
         """Record the directory id of each joining node, and answer nodes that send `JoinIntent`."""
+        if not any(map(self._peer_directory.is_empty, self._node_join.announced_ids)):
+            return
         for node, record in self._registry.all().items():
             directory_id = self._node_join.announced_ids.get(node)
             if directory_id is None or not self._peer_directory.is_empty(node):

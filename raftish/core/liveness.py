@@ -35,11 +35,13 @@ class NodeLiveness:
         self._incarnations[node] = incarnation
         self.last_contact_ms[node] = now_ms
 
+    def silent_nodes(self, at_ms: float) -> list[int]:
+        """Return the reachable nodes whose last heartbeat is older than the timeout at `at_ms`."""
+        return [node for node in self._incarnations if at_ms - self.last_contact_ms[node] >= self._timeout_ms]
+
     def expire(self, now_ms: float) -> list[int]:
         """Mark the nodes that have been silent for the timeout as unreachable, and return them."""
-        lost = [
-            node for node in self._incarnations if now_ms - self.last_contact_ms[node] >= self._timeout_ms
-        ]
+        lost = self.silent_nodes(now_ms)
         for node in lost:
             del self._incarnations[node]
         return lost

@@ -10,6 +10,7 @@ no ticks. See docs/raft.md, "Quiescence".
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Final
@@ -240,14 +241,25 @@ class Host:
         if self._closed or not (self._peers or self.awake_groups):
             self._timer = None
             return
-        self._timer = self.scheduler.call_later(self._tick_ms, self._tick)
         now_ms = self.now_ms()
+        self._timer = self.scheduler.call_later(self._tick_ms * self._ticks_until_due(now_ms), self._tick)
         self._expire_peers(now_ms)
         beat = now_ms // self._config.heartbeat_ms
         if beat != self._last_beat:
             self._last_beat = beat
             self._begin_heartbeat_interval(now_ms)
         self._tick_groups(now_ms)
+
+    def _ticks_until_due(self, now_ms: float) -> int:
+        """An idle node whose peers are well sleeps until its next heartbeat, because waking up is most of its cost."""
+        heartbeat_ms = self._config.heartbeat_ms
+        wait_ms = heartbeat_ms - now_ms % heartbeat_ms
+        for group in self._ticking:
+            if group.raft.liveness is not None or group.raft.is_election_due(now_ms + wait_ms):
+                return 1
+        if self._elections or self._liveness.silent_nodes(now_ms + wait_ms):
+            return 1
+        return math.ceil(wait_ms / self._tick_ms)
 
     def _tick_groups(self, now_ms: float) -> None:
         for group in self._elections.take_admitted(now_ms):

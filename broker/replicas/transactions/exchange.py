@@ -18,11 +18,24 @@ from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.routes import LOST
-from txn.messages import Scope, SendToParticipant, ToCoordinator, ToParticipant
+from txn.messages import (
+    Committed,
+    Join,
+    Joined,
+    Prepare,
+    Scope,
+    SendToParticipant,
+    ToCoordinator,
+    ToParticipant,
+    Vote,
+)
 from txn.participant.participant import Participant
 from wire.errors import KafkaError
 
 MAX_BATCHED_MESSAGES: Final = 200
+MAX_HOLD_MS: Final = 5
+"""How long `Committed` waits for another message to the same node, if other transactions have just sent some."""
+_OF_OPEN_TRANSACTIONS: Final = frozenset({Join, Joined, Vote})
 MAX_DELETED_TOPICS: Final = 10_000
 """How many ids of deleted topics are remembered. A forgotten one costs another metadata barrier."""
 
@@ -63,6 +76,9 @@ class Exchange:
         self._shard_leader = shard_leader
         self._coordinator = coordinator
         self._outgoing: dict[int, list[ToCoordinator | ToParticipant]] = {}
+        self._held: dict[int, list[ToCoordinator | ToParticipant]] = {}
+        self._only_commit: keys.TxnKey | None = None
+        """The transaction of the last `Prepare` to another node, unless another one has sent a message since."""
         self._deleted: dict[bytes, int] = {}
         """By topic id: its ranges up to this Raft group are deleted. A restore gives the id new, higher ones."""
         self._confirming: set[bytes] = set()
@@ -94,9 +110,35 @@ class Exchange:
     def _queue(self, node: int | None, message: ToCoordinator | ToParticipant) -> None:
         if node is None or node == self._rpc.node_id:
             return
-        if not self._outgoing:
-            self._scheduler.call_soon(self._flush)
-        self._outgoing.setdefault(node, []).append(message)
+        if type(message) is Committed:
+            if node not in self._outgoing and self._only_commit != message.key:
+                self._hold(node, message)
+                return
+        elif type(message) is Prepare:
+            self._only_commit = message.key
+        elif type(message) in _OF_OPEN_TRANSACTIONS:
+            self._only_commit = None
+        self._due(node).append(message)
+
+    def _due(self, node: int) -> list[ToCoordinator | ToParticipant]:
+        """Return the messages that go to `node` in the next event-loop iteration, which now include the held ones."""
+        messages = self._outgoing.get(node)
+        if messages is None:
+            if not self._outgoing:
+                self._scheduler.call_soon(self._flush)
+            messages = self._outgoing[node] = self._held.pop(node, [])
+        return messages
+
+    def _hold(self, node: int, message: Committed) -> None:
+        """Let the hint travel with the next message. Reads do not depend on it, because they send a `Query`."""
+        held = self._held.setdefault(node, [])
+        if not held:
+            self._scheduler.call_later(MAX_HOLD_MS, self._release, node, held)
+        held.append(message)
+
+    def _release(self, node: int, held: list[ToCoordinator | ToParticipant]) -> None:
+        if self._held.get(node) is held:
+            self._due(node)
 
     def _flush(self) -> None:
         outgoing, self._outgoing = self._outgoing, {}

@@ -76,6 +76,17 @@ def test_deferred_flush_is_requested_by_an_empty_append():
     assert not rig.raft.leadership.flush()
 
 
+def test_entries_behind_a_requested_flush_do_not_ask_for_another():
+    rig = Rig().elect()
+    rig.raft.propose([b"a"], rig.now)
+    assert only(sent(rig.take(), AppendRequest, 2), AppendRequest).flush
+    rig.raft.propose([b"b"], rig.now, flush=False)
+    assert not only(sent(rig.take(), AppendRequest, 2), AppendRequest).flush
+    # The first append was lost, so the one that repeats it has to ask again.
+    answer = rig.step(AppendResponse, 2, 1, False, 2, 1, 1)
+    assert only(sent(answer, AppendRequest, 2), AppendRequest).flush
+
+
 def test_follower_answers_a_barrier_again_when_its_log_grows():
     rig = Rig(term=1)
     assert only(rig.step(BarrierRequest, 2, 1, 7, 2), BarrierResponse).written == 0

@@ -138,6 +138,19 @@ def test_groups_elect_commit_and_apply():
         ]
 
 
+def test_an_idle_node_ticks_once_per_heartbeat_and_still_notices_a_failure(monkeypatch):
+    cluster = Cluster(groups=1).elect()
+    cluster.run_until(lambda: not any(host.awake_groups for host in cluster.hosts.values()))
+    leader = cluster.leader(0).raft.node_id
+    ticks, tick = [], Host._tick_groups
+    monkeypatch.setattr(Host, "_tick_groups", lambda host, now: (ticks.append(now), tick(host, now)))
+    cluster.scheduler.advance(10 * CONFIG.heartbeat_ms)
+    assert len(ticks) == 10 * len(cluster.hosts)
+    cluster.cut.add(leader)
+    cluster.scheduler.advance(CONFIG.election_timeout_ms + 12)  # one tick and the network delay
+    assert all(host.awake_groups for host in cluster.hosts.values())
+
+
 def test_the_hard_states_of_all_groups_share_flushes(monkeypatch):
     monkeypatch.setattr(elections, "MAX_CONCURRENT_ELECTIONS", 1_000)
     """When a leader fails, a hundred elections cost each node only two or three flushes."""
