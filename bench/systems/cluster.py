@@ -116,9 +116,7 @@ class SealogCluster(Cluster):
             (int(epoch), number)
             for number, node in self.nodes.items()
             if node.process is not None
-            for epoch in re.findall(
-                r"is the controller, in epoch (\d+)", node.log.read_text(errors="replace")
-            )
+            for epoch in re.findall(r", in epoch (\d+)", node.log.read_text(errors="replace"))
         ]
         return [one for one in found if one[0] > after]
 
