@@ -21,9 +21,10 @@ from broker.replicas.raft.range_fetch import SegmentFetch
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Signal, TaskScope, completion
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
+from storage.io.disk import Disk, load_ends
 from storage.log.replicated.ancestry import AncestorStaging, Ancestry, Parent
 from storage.log.replicated.replica_child import NewRange, complete_child, make_child
+from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import LogConfig
 
 log = logging.getLogger("sealog")
@@ -164,6 +165,10 @@ class ChildBootstrap:
         self._writing.add(child)
         identity, config = new_range(child.number, child.record), self._log_config(child.record)
         await completion(partial(write, self._disk, identity, origin, config))
+        # Opening the child reads the header and the footer of every inherited segment.
+        for name in self._disk.list(identity.directory):
+            if name.endswith(SEGMENT_SUFFIX):
+                await completion(partial(load_ends, self._disk, f"{identity.directory}/{name}"))
 
 
 def new_range(group: int, record: RangeRecord) -> NewRange:

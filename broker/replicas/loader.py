@@ -242,7 +242,7 @@ class ReplicaLoader:
         replica = None
         if error is None and self._is_recorded(hosted):
             try:
-                replica = self._open_existing(hosted)
+                replica = self._open_existing(hosted, is_flushed=True)
             except (OSError, CorruptLog) as failure:
                 self._fatal(failure)
                 return
@@ -257,7 +257,7 @@ class ReplicaLoader:
         else:
             self._owner.leave(hosted)
 
-    def _open_existing(self, hosted: HostedReplica) -> RangeReplica:
+    def _open_existing(self, hosted: HostedReplica, *, is_flushed: bool = False) -> RangeReplica:
         """Open and recover the replica's files. Raises OSError or CorruptLog."""
         record = hosted.record
         replica, report = open_replica(
@@ -272,6 +272,7 @@ class ReplicaLoader:
             cache=self._owner.cache,
             durable_ends=hosted.durable_ends,
             has_all_writes=not self._hard_states.state(hosted.number).suspect,
+            is_flushed=is_flushed,
         )
         hosted.durable_ends = {}
         for tail in report.cuts:

@@ -11,6 +11,7 @@ Replicas are opened one per event-loop iteration. A replica whose record no long
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable
 
@@ -31,7 +32,7 @@ from storage.io.disk_guard import DiskGuard
 from storage.log.replicated.log_start import FIRST_RETRY_MS, LAST_RETRY_MS, SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
-from storage.segment.files import delete_files
+from storage.segment.files import delete_files, start_delete_files
 from storage.segment.format import CorruptLog
 from storage.segment.layout import LogConfig
 
@@ -71,6 +72,8 @@ class ReplicaManager:
         self.hosted: dict[int, HostedReplica] = {}
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
+        self.deleting: set[int] = set()
+        """The groups whose files are being deleted. A replica that returns to this node is opened after that."""
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a replica may have been added to `faulty`."""
         self.recorded_durable_ends: dict[int, dict[int, int]] = {}
@@ -170,8 +173,8 @@ class ReplicaManager:
         hosted = self.hosted[group] = HostedReplica(group, record, self._on_replica_changed)
         hosted.durable_ends = self.recorded_durable_ends.pop(group, {})
         self._update_record(hosted, record, lsn)
-        self._queue.append(group)
-        self._wake()
+        if group not in self.deleting:
+            self._open_soon(group)
 
     def _on_replica_changed(self, group: int) -> None:
         self.changes.note(group)
@@ -206,7 +209,7 @@ class ReplicaManager:
 
     def has_dropped(self, group: int) -> bool:
         """Return whether this node has no replica of the range and is not about to create one."""
-        if group in self.hosted or group in self._deferred:
+        if group in self.hosted or group in self._deferred or group in self.deleting:
             return False
         return group not in self._hard_states or self._hard_states.has_left(group)
 
@@ -256,6 +259,10 @@ class ReplicaManager:
             for one in self.hosted.values()
         )
 
+    def _open_soon(self, group: int) -> None:
+        self._queue.append(group)
+        self._wake()
+
     def _wake(self) -> None:
         if self._queue and not self._is_open_due:
             self._is_open_due = True
@@ -296,8 +303,7 @@ class ReplicaManager:
             self._scheduler.call_later(CREATE_AGAIN_MS, self.create_again, hosted)
             return
         hosted.move(Stage.MAKING)
-        self._queue.append(hosted.number)
-        self._wake()
+        self._open_soon(hosted.number)
 
     def take_offline(self, hosted: HostedReplica) -> None:
         """Close a replica and take it out of its Raft group. Its files, term and vote are kept."""
@@ -334,8 +340,7 @@ class ReplicaManager:
         set_aside(self._disk, directory(group))
         hosted.damage, hosted.durable_ends = None, {}
         hosted.move(Stage.MAKING)
-        self._queue.append(group)
-        self._wake()
+        self._open_soon(group)
 
     async def reopen(self, hosted: HostedReplica) -> None:
         """Undo `take_offline`. Raises OSError or CorruptLog."""
@@ -379,7 +384,8 @@ class ReplicaManager:
         group, replica = hosted.number, hosted.replica
         if replica is not None:
             try:
-                replica.close()
+                # After a power cut, a replica whose removal was not durable yet is suspect like any other.
+                replica.close(flush=hosted.stage is not Stage.REMOVING)
             except OSError as error:
                 log.error("cannot close %s: %s", replica.directory, error)
                 if group in self._hard_states:
@@ -408,13 +414,23 @@ class ReplicaManager:
 
     def _delete_files(self, group: int, retry_ms: int) -> None:
         """Delete a removed replica's directory, and retry with backoff. The next start deletes what is left."""
-        if self._is_closed or group in self.hosted:
+        if self._is_closed or group in self.hosted or group in self.deleting:
             return  # a replica that has returned to this node clears its own directory
-        try:
-            delete_files(self._disk, directory(group))
-        except OSError as error:
-            log.warning("cannot delete %s, retrying in %d s: %s", directory(group), retry_ms // 1000, error)
-            self._scheduler.call_later(retry_ms, self._delete_files, group, min(2 * retry_ms, LAST_RETRY_MS))
+        path = directory(group)
+
+        def deleted(error: OSError | None) -> None:
+            self.deleting.remove(group)
+            if self._is_closed:
+                return
+            if group in self.hosted:
+                self._open_soon(group)
+            elif error is not None:
+                log.warning("cannot delete %s, retrying in %d s: %s", path, retry_ms // 1000, error)
+                next_ms = min(2 * retry_ms, LAST_RETRY_MS)
+                self._scheduler.call_later(retry_ms, self._delete_files, group, next_ms)
+
+        self.deleting.add(group)
+        start_delete_files(self._disk, path, deleted)
 
     # Queries and shutdown.
 
@@ -446,6 +462,9 @@ class ReplicaManager:
         for hosted in self.hosted.values():
             hosted.stop_repair()
             self._close_replica(hosted)
+        for group in sorted(self.deleting):
+            with contextlib.suppress(OSError):  # The next start deletes what is left.
+                delete_files(self._disk, directory(group))
 
 
 def _is_range(group: int) -> bool:

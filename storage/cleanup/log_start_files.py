@@ -7,14 +7,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from functools import partial
 from typing import Final
 
 from storage.cleanup.log import CleanupLog
 from storage.io.clock import Scheduler, Timer
-from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    write_anew,
-)
+from storage.io.disk import Disk, File, load_ends
+from storage.io.small_files import write_anew
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog
 from storage.segment.log_starts import encode_log_starts, log_starts_path, read_log_starts
 
@@ -34,7 +33,7 @@ class LogStartFiles:
         self._waiting: dict[str, CleanupLog] = {}
         self._file: File | None = None
         self._timer: Timer | None = None
-        self._is_closed = False
+        self._is_loading = self._is_closed = False
 
     def close(self) -> None:
         self._is_closed = True
@@ -49,20 +48,28 @@ class LogStartFiles:
         self._step_in(DELAY_MS)
 
     def _step_in(self, delay_ms: int) -> None:
-        if self._waiting and self._timer is None and self._file is None and not self._is_closed:
+        is_busy = self._timer is not None or self._is_loading or self._file is not None
+        if self._waiting and not is_busy and not self._is_closed:
             self._timer = self._scheduler.call_later(delay_ms, self._step)
 
     def _step(self) -> None:
         self._timer = None
         for _ in range(min(LOGS_PER_STEP, len(self._waiting))):
             log = self._waiting.pop(next(iter(self._waiting)))
-            starts = log.log_starts() if log.is_open else {}
-            written = self._read(log) if starts else {}
-            # Never lower a stored log start offset: a replica that has just started may still have stale ones.
-            newer = {number: offset for number, offset in starts.items() if offset > written.get(number, 0)}
-            if newer:
-                self._write(log, written | newer)
+            if log.is_open and log.log_starts():
+                self._is_loading = True
+                load_ends(self._disk, log_starts_path(log.directory), partial(self._update, log))
                 return
+        self._step_in(0)
+
+    def _update(self, log: CleanupLog) -> None:
+        self._is_loading = False
+        starts = log.log_starts() if log.is_open and not self._is_closed else {}
+        written = self._read(log) if starts else {}
+        # Never lower a stored log start offset: a replica that has just started may still have stale ones.
+        newer = {number: offset for number, offset in starts.items() if offset > written.get(number, 0)}
+        if newer:
+            self._write(log, written | newer)
         self._step_in(0)
 
     def _read(self, log: CleanupLog) -> dict[int, int]:

@@ -9,6 +9,7 @@ would have to wait (docs/design.md, "Waiting for the disk"). A flush covers the 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import Final, Protocol
 
 from typing_extensions import Buffer
@@ -19,6 +20,8 @@ Span = tuple[int, int]
 
 MAX_LOADS: Final = 8
 """After this many `ColdRead`s for one read, a caller lets it block. It then ends even if the cache keeps nothing."""
+HEAD_BYTES: Final = 4 << 10
+TAIL_BYTES: Final = 64 << 10
 
 
 class ColdRead(Exception):
@@ -151,3 +154,24 @@ class Disk(Protocol):
     def start_remove(self, path: str, done: FlushDone) -> None:
         """Run `remove` off the event loop, since freeing a large file is slow, and call `done(error)` on it."""
         ...
+
+
+def load_ends(disk: Disk, path: str, done: Callable[[], None]) -> None:
+    """Call `done`, possibly at once, when a file's first `HEAD_BYTES` and last `TAIL_BYTES` are in the page cache.
+
+    They hold all of a small file, and usually all that opening a sealed segment reads. The caller's own read
+    reports any error.
+    """
+    try:
+        with closing(disk.open_readonly(path)) as file:
+            size = file.size()
+            spans = [(0, min(size, HEAD_BYTES)), (max(0, size - TAIL_BYTES), min(size, TAIL_BYTES))]
+            try:
+                for position, size_bytes in spans:
+                    file.pread_cached(size_bytes, position)
+            except ColdRead:
+                file.start_load(spans, done)
+                return
+    except OSError:
+        pass
+    done()

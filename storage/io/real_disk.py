@@ -30,7 +30,7 @@ DEFAULT_FLUSH_THREADS = 16
 A commit flushes every range that it wrote to. With fewer threads than ranges, it would take several flush delays.
 """
 READ_THREADS = WRITE_THREADS = 8
-"""Cold reads and slow writes have pools of their own, so that they cannot take the threads that commits need."""
+"""Cold reads, and slow writes and removals, have their own pools, so they cannot take the threads that commits need."""
 
 
 class Readers(Protocol):
@@ -244,7 +244,7 @@ class RealDisk:
         self._threads.submit(partial(self._sync_dir, path), flushed)
 
     def start_remove(self, path: str, done: FlushDone) -> None:
-        self._threads.submit(partial(os.unlink, self._path(path)), done)
+        self._writes.submit(partial(os.unlink, self._path(path)), done)
 
     # Locking and shutdown.
 

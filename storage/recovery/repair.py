@@ -18,8 +18,11 @@ from storage.segment.segment_file import Segment
 REWRITE_BYTES: Final = 4 << 20
 
 
-def repair(scan: ChainScan, durable_ends: Mapping[int, int]) -> None:
+def repair(scan: ChainScan, durable_ends: Mapping[int, int], *, is_flushed: bool = False) -> None:
     """Repair the scanned files. Nothing is sealed, because that requires a committed roll.
+
+    Args:
+        is_flushed: This process has flushed the files and the directory since their last change.
 
     Raises:
         CorruptLog: A segment ends before its position in `durable_ends`. Nothing was changed.
@@ -36,11 +39,12 @@ def repair(scan: ChainScan, durable_ends: Mapping[int, int]) -> None:
         # The process may have been killed before it flushed the newest trailer.
         _rewrite(scan.disk, segment, segment.end, segment.file_size)
     for found in unsealed:
-        _cut(scan, found, durable_ends.get(found.segment.segment_id, 0))
+        _cut(scan, found, found.segment.end if is_flushed else durable_ends.get(found.segment.segment_id, 0))
     listed = {(segment.segment_id, segment.generation) for segment in scan.segments}
     checkpointed = {found.segment.segment_id for found in unsealed}
     scan.report.orphans_removed = remove_orphans(scan.disk, scan.directory, listed, checkpointed)
-    scan.disk.flush_dir(scan.directory)
+    if not is_flushed:
+        scan.disk.flush_dir(scan.directory)
 
 
 def _cut(scan: ChainScan, found: Found, durable_end: int) -> None:

@@ -335,6 +335,7 @@ def open_replica(
     start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
     has_all_writes: bool = False,
+    is_flushed: bool = False,
 ) -> tuple[RangeReplica, RecoveryReport]:
     """Recover and open the replica of partitions `first` to `last`. Blocks on disk I/O.
 
@@ -345,6 +346,7 @@ def open_replica(
         durable_ends: For each segment id, the file position known to be durable.
         has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
             damage, unless a killed process can have left it.
+        is_flushed: This process has just created and flushed the directory, so nothing is flushed again.
 
     Raises:
         CorruptLog: A file is damaged, missing or has an unknown format (`UnknownFormat`).
@@ -359,7 +361,7 @@ def open_replica(
         opening.durable_ends = durable_ends or {}
         opening.has_all_writes = has_all_writes
         opening.scan_chain(start_offsets)
-        repair(opening, opening.durable_ends)
+        repair(opening, opening.durable_ends, is_flushed=is_flushed)
     except BaseException:
         opening.close()
         raise

@@ -44,6 +44,8 @@ def scrub(disk: Disk, path: str) -> Generator[int | ColdRead, None, None]:
                 work_bytes = 0
         if scanner.position != segment.end:
             raise CorruptLog(path, scanner.position, scanner.reason)
+        if loaded_to < segment.file_size:
+            yield ColdRead(segment.file(), [(loaded_to, segment.file_size - loaded_to)])
         for index in segment.indexes.values():
             segment.load(index)
         segment.load_producers_packed()

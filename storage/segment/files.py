@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, FlushDone
 from storage.segment.format import (
     ANCESTORS_NAME,
     CHECKPOINT_SUFFIX,
@@ -111,17 +111,45 @@ def remove_orphans(
 
 
 def delete_files(disk: Disk, directory: str) -> None:
-    """Durably remove a range's files, and the directory if it is then empty.
+    """Durably remove a range's files, and the directory if it is then empty. Blocks and raises OSError."""
+    for path in _own_files(disk, directory):
+        disk.remove(path)
+    if disk.exists(directory):
+        disk.flush_dir(_remove_if_empty(disk, directory))
 
-    Raises OSError.
-    """
-    for name in disk.list(directory):
-        if parse_name(name) is not None or name in _DIRECTORY_FILES:
-            disk.remove(f"{directory}/{name}")
-    if not disk.exists(directory):
-        return
+
+def start_delete_files(disk: Disk, directory: str, done: FlushDone) -> None:
+    """Like `delete_files`, in the background and one file at a time. Nothing may use the directory before `done`."""
+    paths: list[str] = []
+
+    def remove_next(error: OSError | None = None) -> None:
+        if error is None or isinstance(error, FileNotFoundError):
+            error = None
+            try:
+                # List again at the end, because a compaction job may have added a file.
+                if not paths:
+                    paths.extend(reversed(_own_files(disk, directory)))
+                if paths:
+                    disk.start_remove(paths.pop(), remove_next)
+                    return
+                if disk.exists(directory):
+                    disk.start_flush_dir(_remove_if_empty(disk, directory), done)
+                    return
+            except OSError as failure:
+                error = failure
+        done(error)
+
+    remove_next()
+
+
+def _own_files(disk: Disk, directory: str) -> list[str]:
+    names = disk.list(directory)
+    return [f"{directory}/{one}" for one in names if parse_name(one) is not None or one in _DIRECTORY_FILES]
+
+
+def _remove_if_empty(disk: Disk, directory: str) -> str:
+    """Return the directory that must be flushed."""
     if disk.list(directory):
-        disk.flush_dir(directory)
-        return
+        return directory
     disk.remove_dir(directory)
-    disk.flush_dir(directory.rpartition("/")[0])
+    return directory.rpartition("/")[0]

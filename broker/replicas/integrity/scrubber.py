@@ -5,12 +5,13 @@ from __future__ import annotations
 import errno
 import logging
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 from broker.replicas.manager import ReplicaManager
 from raftish.tasks import completion, sleep
 from storage.io.clock import Scheduler
-from storage.io.disk import ColdRead, Disk
+from storage.io.disk import ColdRead, Disk, load_ends
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.scrub import scrub
 from storage.segment.format import CorruptLog
@@ -77,6 +78,7 @@ class Scrubber:
         def is_wanted() -> bool:
             return replica.state == "OPEN" and replica.damage is None and segment in replica.segments
 
+        await completion(partial(load_ends, self._disk, segment.path))
         if not is_wanted():
             return False
         try:

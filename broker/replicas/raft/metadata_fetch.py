@@ -21,7 +21,7 @@ from broker.peers.transfer import (
 from raftish.net.rpc import Respond, RpcEndpoint, RpcFailed
 from raftish.tasks import completion
 from storage.io.clock import Scheduler, Timer
-from storage.io.disk import Disk, File
+from storage.io.disk import MAX_LOADS, ColdRead, Disk, File
 from txn.store import CorruptStore, UnknownFormat
 from txn.store.frames import Image
 from txn.store.replicated_snapshots import ReplicatedSnapshots
@@ -91,14 +91,19 @@ class SnapshotSource:
         self._keep_open(peer, snapshot)
         respond(SnapshotInfo(snapshot.lsn, snapshot.size))
 
-    def _read_chunk(self, peer: int, request: SnapshotChunkRequest, respond: Respond[Chunk]) -> None:
+    def _read_chunk(
+        self, peer: int, request: SnapshotChunkRequest, respond: Respond[Chunk], loads: int = 0
+    ) -> None:
         snapshot = self._open.get(peer)
         if snapshot is None or snapshot.lsn != request.lsn:
             respond(Chunk(None))
             return
         self._keep_open(peer, snapshot)
+        read = snapshot.file.pread_cached if loads < MAX_LOADS else snapshot.file.pread
         try:
-            data = snapshot.file.pread(self._chunk_bytes, min(request.position, snapshot.size))
+            data = bytes(read(self._chunk_bytes, min(request.position, snapshot.size)))
+        except ColdRead as cold:
+            cold.load(lambda: self._read_chunk(peer, request, respond, loads + 1))
         except OSError as error:
             respond(None)
             self._failed(error)

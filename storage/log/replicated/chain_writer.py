@@ -521,23 +521,29 @@ class ChainWriter(RangeChain, ABC):
             self._hooks.on_failed(self._failure)
         notify_all_callbacks(self._scheduler, callbacks, self._failure)
 
-    def close(self) -> None:
+    def close(self, *, flush: bool = True) -> None:
         """Flush synchronously, notify those who waited for that, and close the files.
+
+        Args:
+            flush: False if the files are about to be deleted. Those who wait for a flush then get an error.
 
         Raises:
             OSError: A write or flush has failed, now or earlier. The files are closed regardless.
         """
         if self._state == "CLOSED":
             return
-        if self._state == "OPEN":
+        if self._state == "OPEN" and flush:
             try:
                 self._flush_now()
             except OSError as error:
                 self.fail(error)
-        if self._state == "OPEN":
-            self._close_cleanly()
-        else:
-            self._change_state("CLOSED")
+            else:
+                self._write_close_checkpoint()
+        was_open = self._state == "OPEN"
+        self._change_state("CLOSED")
+        if was_open:
+            refusal = self._refusal()
+            notify_all_callbacks(self._scheduler, self._stop(refusal), None if flush else refusal)
         for segment in self._segments:
             segment.close()
         if self._failure is not None and isinstance(self._failure.__cause__, OSError):
@@ -555,13 +561,11 @@ class ChainWriter(RangeChain, ABC):
         for segment in self._unsealed:
             segment.durable_end = segment.end
 
-    def _close_cleanly(self) -> None:
+    def _write_close_checkpoint(self) -> None:
         if self._wants_close_checkpoint() and not self._uncommitted:
             packed = checkpoint.capture(self._active, self._partitions, self._transactions_at_end())
             with contextlib.suppress(OSError):
                 checkpoint.write_now(self._disk, self.directory, self._active, packed)
-        self._change_state("CLOSED")
-        notify_all_callbacks(self._scheduler, self._stop(self._refusal()), None)
 
 
 def make_child(

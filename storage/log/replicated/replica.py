@@ -716,7 +716,7 @@ class RangeReplica(ChainWriter):
         self._end_leadership(error)
         return super()._stop(error)
 
-    def close(self) -> None:
+    def close(self, *, flush: bool = True) -> None:
         """Roll back the queued entries, then close as `ChainWriter.close` does."""
         self.stop_leading()
-        super().close()
+        super().close(flush=flush)

@@ -323,6 +323,27 @@ def test_stale_range_record_does_not_recreate_a_replica():
     assert group in replica_manager.hosted
 
 
+def test_replica_that_returns_is_created_only_after_its_old_files_are_deleted():
+    cluster = SimRanges(7)
+    cluster.create_topic("t", 1, factor=1)
+    written(cluster, "t", 1)
+    group, record = next(iter(topic_ranges(cluster.controller()).items()))
+    node = record.replicas[0]
+    manager, disk = cluster.members[node].replica_manager, cluster.disks[node]
+    hosted = manager.hosted[group]
+    path = hosted.replica.active.path
+    hosted.record = replace(record, replicas=((node + 1) % 3,))
+    disk.flush_delay_ms = lambda one: 200 if one == path else 1
+    manager.depart(group)
+    cluster.run_until(lambda: group not in manager.hosted)
+    assert disk.exists(path), "its removal is in flight"
+    disk.flush_delay_ms = 1
+    manager.on_record(group, record, hosted.lsn + 1)
+    cluster.advance(400)
+    assert manager.replica_of(group).active.path == path
+    assert disk.exists(path)
+
+
 def test_node_may_campaign_only_when_the_range_record_lists_it():
     cluster = SimRanges(8)
     cluster.create_topic("t", 3)

@@ -64,9 +64,12 @@ def seal(world: SimNode, partition: int = 0, *, topic: str = "t") -> None:
 
 def finish_changes(world: SimNode) -> None:
     """Wait until no split or merge is under way, and the retired ranges have left the node."""
-    hosted = world.member.replica_manager.hosted
+    manager, topics = world.member.replica_manager, world.topics
     world.scheduler.run_until(
-        lambda: not world.topics.changing and hosted.keys() == world.topics.ranges.keys(), max_ms=30_000
+        lambda: (
+            not topics.changing and manager.hosted.keys() == topics.ranges.keys() and not manager.deleting
+        ),
+        max_ms=30_000,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+from collections.abc import Callable
 
 import pytest
 
@@ -328,6 +329,21 @@ def test_a_deleted_topic_whose_files_cannot_be_removed(caplog: pytest.LogCapture
     assert "retrying" in caplog.text
     assert "takes no more writes" not in caplog.text
     assert write(world, b"y") == 0
+
+
+@pytest.mark.parametrize("interrupt", [SimNode.cut_power, SimNode.kill, SimNode.restart])
+@pytest.mark.parametrize("after_ms", range(5))
+def test_an_interrupted_deletion_of_a_topic_leaves_no_files(
+    interrupt: Callable[[SimNode], None], after_ms: int
+) -> None:
+    world, _ = world_with_an_old_segment()
+    world.client().send(ApiKey.DELETE_TOPICS, 5, topic_names=["t"], timeout=30_000)
+    world.scheduler.run_until(lambda: bool(world.member.replica_manager.deleting))
+    world.scheduler.advance(after_ms)
+    assert topic_directories(world)
+    interrupt(world)
+    world.scheduler.advance(100)
+    assert topic_directories(world) == []
 
 
 def test_a_changed_setting_is_in_force_at_the_next_sweep() -> None:
