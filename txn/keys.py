@@ -101,7 +101,9 @@ def txid(transactional_id: str) -> str:
     return TXIDS + transactional_id
 
 
-@lru_cache(maxsize=1_024)  # each transaction's keys are needed several times in quick succession
+@lru_cache(
+    maxsize=4_096
+)  # needed five times in the second between a transaction's first write and its deletion
 def txn(key: TxnKey) -> str:
     return f"{TXNS}{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
 
@@ -224,20 +226,10 @@ def parse_group(path: str) -> tuple[str, str]:
     return unquote(escaped), rest
 
 
-def _open_by_deadline(key: str, value: Any) -> tuple[Any, ...] | None:
-    return (value["deadline_ms"], key) if value["state"] == "OPEN" else None
-
-
 def _sinks_by_age(key: str, value: Any) -> tuple[Any, ...] | None:
     return (value["done_ms"], key)
 
 
-OPEN_BY_DEADLINE = "open-by-deadline"
 SINKS_BY_AGE = "sinks-by-age"
 
-SCHEMA = Schema(
-    indexes={
-        OPEN_BY_DEADLINE: IndexSpec(TXNS, _open_by_deadline),
-        SINKS_BY_AGE: IndexSpec(SINKS, _sinks_by_age),
-    },
-)
+SCHEMA = Schema(indexes={SINKS_BY_AGE: IndexSpec(SINKS, _sinks_by_age)})

@@ -91,8 +91,7 @@ class Membership(NamedTuple):
     attempt: str
 
 
-@dataclass(slots=True, eq=False)
-class Transaction:
+class Transaction(Struct, eq=False):
     """A transaction from its first request until it is resolved."""
 
     transactional_id: str
@@ -103,25 +102,27 @@ class Transaction:
     deadline_ms: int
     state: State = State.OPEN
     finalized_ms: int = 0
-    partitions: set[TopicPartition] = field(default_factory=set)
-    groups: set[str] = field(default_factory=set)
-    joined: dict[int, Scope] = field(default_factory=dict)
+    partitions: set[TopicPartition] = set()
+    groups: set[str] = set()
+    joined: dict[int, Scope] = {}
     """The participants by id, each with the latest term in which it joined. Only a waiver changes it after OPEN."""
     durable: bool = False
     """Copied from `TransactionalId.durable` when the transaction begins."""
     membership: Membership | None = None
     """The multi-producer transaction that decides the outcome, if this transaction is enlisted in one."""
     abort_cause: AbortCause = AbortCause.CLIENT
-    key: TxnKey = field(init=False)
-    name_bytes: int = field(init=False)
+    key: TxnKey = (0, 0, 0)
+    """Derived from the fields above, as are the remaining ones."""
+    name_bytes: int = 0
     """An upper bound of what `partitions` and `groups` add to the record."""
-    _listed: list[list[Any]] = field(init=False)
+    _listed: list[list[Any]] = []
     """`partitions` as the record has them. Every Join writes the record, and sorting 20,000 anew takes 30 ms."""
 
     def __post_init__(self) -> None:
-        self._listed = list(map(list, sorted(self.partitions))) if self.partitions else []
         self.key = self.producer_id, self.epoch, self.txn_seq
-        self.name_bytes = name_bytes(self.partitions, self.groups) if self.partitions or self.groups else 0
+        if self.partitions or self.groups:
+            self._listed = list(map(list, sorted(self.partitions)))
+            self.name_bytes = name_bytes(self.partitions, self.groups)
 
     @classmethod
     def from_record(cls, key: TxnKey, header: Mapping[str, Any]) -> Transaction:
@@ -152,7 +153,8 @@ class Transaction:
         self.partitions |= added
         # A new list, because the store's last record still refers to the old one.
         listed: list[Any] = [*self._listed, *map(list, added)]
-        self._listed = sorted(listed)
+        listed.sort()
+        self._listed = listed
 
     def forget_topic(self, name: str) -> None:
         self.partitions -= {at for at in self.partitions if at[0] == name}
@@ -168,7 +170,7 @@ class Transaction:
             "deadline_ms": self.deadline_ms,
             "finalized_ms": self.finalized_ms,
             "partitions": self._listed if is_open else [],
-            "groups": sorted(self.groups) if is_open else [],
+            "groups": sorted(self.groups) if is_open and self.groups else [],
             "member": list(self.membership) if self.membership else None,
             "joined": list(map(list, self.joined.values())),
             "durable": self.durable,

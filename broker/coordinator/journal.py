@@ -9,9 +9,10 @@ record starts no flush. The shards of a range share the flush that any of them a
 
 from __future__ import annotations
 
-from collections import deque
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from functools import partial
+from operator import itemgetter
 from typing import Final
 
 from broker.coordinator import shard_log
@@ -28,8 +29,11 @@ LINGER_MS: Final = 100
 MAX_LINGERING_BYTES: Final = 64 << 10
 RETRY_MS: Final = 10
 """How often a record is offered again to a range that takes no writes at the moment."""
+MAX_COMMITTED_RECORDS: Final = 32
+"""The positions of committed records are forgotten in bulk, at the latest when there are this many."""
 LOADED_LSN: Final = 1
 """The version of all records that were loaded."""
+_POSITION: Final = itemgetter(1)
 
 Confirmation = Callable[[Callback], None]
 
@@ -74,8 +78,8 @@ class ShardJournal:
         self._payloads: list[bytes] = []
         self._payload_bytes = 0
         self._lsn = self._appended_lsn = self._durable_lsn = LOADED_LSN
-        self._uncommitted: deque[tuple[int, int]] = deque()
-        """(last lsn, position in the range) of the records that are not known to be committed."""
+        self._records: list[tuple[int, int]] = []
+        """(last lsn, position in the range) of the latest records, including all that are not committed."""
         self._durable_waiters = Waiters(scheduler)
         self._postponed_barriers: list[Callback] = []
         self._barriers_started = self._barriers_completed = 0
@@ -151,8 +155,9 @@ class ShardJournal:
         except KafkaError:
             # The range is held or retiring, or the disk is full.
             return self._postpone()
-        self._forget_committed()
-        self._uncommitted.append((self._lsn, position))
+        self._records.append((self._lsn, position))
+        if len(self._records) > MAX_COMMITTED_RECORDS:
+            self._forget_committed()
         self._appended_lsn = self._lsn
         self._end_offset += 1
         self.appended_bytes += len(data)
@@ -236,9 +241,10 @@ class ShardJournal:
         return self._durable_lsn
 
     def _forget_committed(self) -> None:
-        uncommitted, position = self._uncommitted, self._replica.durable_lsn
-        while uncommitted and uncommitted[0][1] <= position:
-            self._durable_lsn = uncommitted.popleft()[0]
+        count = bisect_right(self._records, self._replica.durable_lsn, key=_POSITION)
+        if count:
+            self._durable_lsn = max(self._records[count - 1][0], self._durable_lsn)
+            del self._records[:count]
 
     def when_durable(self, lsn: int, callback: Callback) -> None:
         """Call back when `lsn` is committed. Raises ValueError if it has not been assigned yet."""
@@ -261,10 +267,8 @@ class ShardJournal:
         if lsn <= self._durable_lsn:
             self._scheduler.call_soon(self._durable_waiters.fire, self._durable_lsn)
             return
-        for last_lsn, position in self._uncommitted:
-            if last_lsn >= lsn:
-                self._replica.when_durable(position, partial(self._committed, last_lsn))
-                return
+        last_lsn, position = self._records[bisect_left(self._records, (lsn,))]
+        self._replica.when_durable(position, partial(self._committed, last_lsn))
 
     def _committed(self, lsn: int, error: Exception | None) -> None:
         if error is not None:

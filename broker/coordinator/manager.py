@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sized
 from functools import partial
 from typing import Final
 
@@ -30,12 +30,14 @@ class ShardManager:
 
     Attributes:
         on_ended: Called with the numbers of the shards that stop serving, before their stores report any error.
+        open_transactions: Those of each shard that serves. Every new transaction adds up their numbers.
     """
 
     def __init__(
         self, scheduler: Scheduler, replica_manager: ReplicaManager, view: RangesView, host: ShardHost
     ) -> None:
         self.on_ended: Callable[[range], None] = lambda _: None
+        self.open_transactions: dict[int, Sized] = {}
         self._scheduler = scheduler
         self._replica_manager = replica_manager
         self._view = view
@@ -172,6 +174,7 @@ class ShardManager:
 
     def _on_serving(self, shard: CoordinatorShard) -> None:
         self._shards[shard.number] = shard
+        self.open_transactions[shard.number] = shard.coordinator.open.by_deadline
         shard.reconfigure()  # the settings may have changed during the load
         self._notify(shard.number)
 
@@ -189,6 +192,7 @@ class ShardManager:
         for number in term.numbers:
             del self._term_of[number]
             self._shards.pop(number, None)
+            self.open_transactions.pop(number, None)
             self._notify(number)
         self.on_ended(term.numbers)
         term.end()

@@ -19,7 +19,6 @@ from storage.log.range_reader import RangeReader
 from txn.store import Value
 from wire.records.batch import (
     BATCH_HEADER_SIZE,
-    CRC_START,
     LOG_OVERHEAD,
     MAGIC,
     NO_PRODUCER_EPOCH,
@@ -34,11 +33,9 @@ READ_BYTES: Final = 64 << 10
 MAX_OVERHEAD_BYTES: Final = BATCH_HEADER_SIZE + 31
 """What `encode` adds to the store batches."""
 
-_UNCHECKED: Final = struct.Struct(">8xiibI")
-_CHECKED: Final = struct.Struct(">6xqqqhii")
-"""The batch header before and after `CRC_START`, without the fields that are 0."""
-_NO_PRODUCER: Final = (NO_PRODUCER_ID, NO_PRODUCER_EPOCH, NO_SEQUENCE)
-_KEY: Final = struct.Struct(">4sqq")
+_TIMES: Final = struct.Struct(">6xqq")
+"""The batch header from its attributes to its timestamps."""
+_MARKS: Final = struct.Struct(">qq")
 _BEFORE_KEY: Final = bytes([0, 0, 0, 32])
 """Attributes, timestamp delta, offset delta and key length."""
 _NO_HEADERS: Final = b"\0"
@@ -58,37 +55,35 @@ def encode(
 ) -> tuple[BatchHeader, bytes]:
     """Return the record batch for these store batches. `build_batch` gives the same bytes at ten times the cost."""
     value = b"".join(payloads)
-    before, after = _lengths(len(value))
-    checked = b"".join(
-        (
-            _CHECKED.pack(now_ms, now_ms, *_NO_PRODUCER, 1),
-            before,
-            _KEY.pack(_BEFORE_KEY, log_start, metadata_index),
-            after,
-            value,
-            _NO_HEADERS,
-        )
+    size, before_crc, before_marks, before_value = _framing(len(value))
+    times, marks = _TIMES.pack(now_ms, now_ms), _MARKS.pack(log_start, metadata_index)
+    checked = b"".join((times, before_marks, marks, before_value, value, _NO_HEADERS))
+    crc = crc32c(checked)
+    header = BatchHeader(
+        0, size, -1, MAGIC, crc, 0, 0, now_ms, now_ms, NO_PRODUCER_ID, NO_PRODUCER_EPOCH, NO_SEQUENCE, 1
     )
-    size, crc = CRC_START + len(checked), crc32c(checked)
-    header = BatchHeader(0, size, -1, MAGIC, crc, 0, 0, now_ms, now_ms, *_NO_PRODUCER, 1)
-    return header, _UNCHECKED.pack(size - LOG_OVERHEAD, -1, MAGIC, crc) + checked
+    return header, before_crc + crc.to_bytes(4, "big") + checked
 
 
 @lru_cache(maxsize=4096)
-def _lengths(value_bytes: int) -> tuple[bytes, bytes]:
-    """Return the encoded lengths of a record and of its value."""
+def _framing(value_bytes: int) -> tuple[int, bytes, bytes, bytes]:
+    """Return the size of a record batch, and the parts of it that depend only on the length of its value."""
     record, value = bytearray(), bytearray()
     write_varint(value, value_bytes)
-    write_varint(record, _KEY.size + len(value) + value_bytes + len(_NO_HEADERS))
-    return bytes(record), bytes(value)
+    record_bytes = len(_BEFORE_KEY) + _MARKS.size + len(value) + value_bytes + len(_NO_HEADERS)
+    write_varint(record, record_bytes)
+    size = BATCH_HEADER_SIZE + len(record) + record_bytes
+    before_crc = struct.pack(">8xiib", size - LOG_OVERHEAD, -1, MAGIC)
+    header_end = struct.pack(">qhii", NO_PRODUCER_ID, NO_PRODUCER_EPOCH, NO_SEQUENCE, 1)
+    return size, before_crc, header_end + record + _BEFORE_KEY, bytes(value)
 
 
 def decode(batch: Buffer) -> tuple[ShardMarks, memoryview]:
     """Return the marks and the encoded store batches of a record batch that `encode` has built."""
     data = memoryview(batch)
-    position = _after_varint(data, BATCH_HEADER_SIZE)
-    _, log_start, metadata_index = _KEY.unpack_from(data, position)
-    return ShardMarks(log_start, metadata_index), data[_after_varint(data, position + _KEY.size) : -1]
+    position = _after_varint(data, BATCH_HEADER_SIZE) + len(_BEFORE_KEY)
+    log_start, metadata_index = _MARKS.unpack_from(data, position)
+    return ShardMarks(log_start, metadata_index), data[_after_varint(data, position + _MARKS.size) : -1]
 
 
 def _after_varint(data: memoryview, position: int) -> int:

@@ -6,27 +6,23 @@ arrives may take the node over a limit, which then refuses only what is new.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from operator import attrgetter
+from collections.abc import Callable
 
-from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.manager import ShardManager
 from broker.groups.usage import GroupUsage
-
-_OPEN_COUNT = attrgetter("coordinator.open.count")
-"""Every transaction adds up all shards, so this avoids a call for each."""
 
 
 class ShardTotals:
     """Implements `broker.coordinator.services.Totals`. `shards` returns the shards that serve on this node."""
 
-    def __init__(self, shards: Callable[[], Iterable[CoordinatorShard]]) -> None:
+    def __init__(self, shards: Callable[[], ShardManager]) -> None:
         self._shards = shards
 
     def transactional_ids(self) -> int:
         return sum(shard.coordinator.id_count for shard in self._shards())
 
     def open_transactions(self) -> int:
-        return sum(map(_OPEN_COUNT, self._shards()))
+        return sum(map(len, self._shards().open_transactions.values()))
 
     def open_transactions_of(self, owner: str) -> int:
         return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards())

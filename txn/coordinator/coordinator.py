@@ -103,6 +103,7 @@ class Coordinator:
             limits=config.groups,
             totals=totals,
             begin=self.open.begin,
+            postpone=self.open.postpone,
             abort_open=self.open.abort,
         )
         self.open.forget_member = self.multi_producer.forget_member

@@ -47,12 +47,11 @@ class EndTxnHandler:
         Errors: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE, TRANSACTION_ABORTABLE,
         COORDINATOR_NOT_AVAILABLE, and COORDINATOR_LOAD_IN_PROGRESS for a commit that may have overtaken its records.
         """
-        if self._open.queue_if_busy(
-            name, lambda: self.end(name, producer_id, epoch, commit, reply, bump=bump)
-        ):
+        held = self._ids.get(name)
+        if held is not None and held.busy:
+            held.waiting.append(partial(self.end, name, producer_id, epoch, commit, reply, bump=bump))
             return
         with refusals(reply):
-            held = self._ids.get(name)
             if held is not None and self._is_repeat(held, producer_id, epoch, commit, bump=bump):
                 self._ids.used(held)
                 self._ids.answer_retry(held, reply)
@@ -133,22 +132,26 @@ class EndTxnHandler:
         held.last_end = LastEnd(held.producer_id, held.epoch, commit)
         self._ids.ends(held, bump=bump)
         identity = Identity(held.producer_id, held.epoch)
-
-        def answer(error: KafkaError | None) -> None:
-            reply(error or identity)
-
-        def done(error: KafkaError | None) -> None:
-            if transaction.membership is not None and transaction.state is not State.PREPARED:
-                self._groups.forget_member(transaction)
-            self._open.closed(held)
-            answer(error)
-
         if commit:
             held.busy = True
+            done = partial(self._commit_ended, held, transaction, reply, identity)
             refused_ops = partial(self._aborted_after_all, held)
             self._ending.commit(transaction, self._ids.record_ops(held), done, refused_ops=refused_ops)
         else:
-            self._open.abort(held, transaction, answer)
+            self._open.abort(held, transaction, lambda error: reply(error or identity))
+
+    def _commit_ended(
+        self,
+        held: TransactionalId,
+        transaction: Transaction,
+        reply: IdentityReply,
+        identity: Identity,
+        error: KafkaError | None,
+    ) -> None:
+        if transaction.membership is not None and transaction.state is not State.PREPARED:
+            self._groups.forget_member(transaction)
+        self._open.closed(held)
+        reply(error or identity)
 
     def _aborted_after_all(self, held: TransactionalId) -> list[Op]:
         """Return the operations that correct the id's record after its commit ended in an abort."""

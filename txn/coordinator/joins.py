@@ -5,6 +5,7 @@ The Joins of one event-loop iteration share one write to the store and one barri
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
@@ -40,6 +41,8 @@ class Joins:
         self._verification = verification
         self._accepted: _Accepted = []
         """The Joins whose transactions have yet to be recorded."""
+        self._transactions: dict[Transaction, None] = {}
+        """Those transactions."""
         self._accepted_bytes = 0
         self._queued: set[tuple[Scope, int]] = set()
         """The Joins that wait for their id's previous transaction to end. Their retries are dropped."""
@@ -51,21 +54,22 @@ class Joins:
         """
         if not self._store.takes() or (self._queued and (join.scope, join.number) in self._queued):
             return
-        if self._open.queue_if_busy(join.transactional_id, partial(self._resume, join, reply)):
+        if self._open.queue_if_busy(join.transactional_id, self._resume, join, reply):
             self._queued.add((join.scope, join.number))
             return
         try:
             transaction = self._admit(join)
         except KafkaError as error:
             refusal = JoinRefused(join.scope.id, join.scope.term, join.number, error.code, error.message)
-            self._store.when_replicated(lambda failure: reply(refusal) if failure is None else None)
+            self._store.when_replicated(partial(_refuse, refusal, reply))
             return
-        size = transaction.name_bytes + len(transaction.transactional_id)
-        if size > MAX_BATCHED_BYTES - self._accepted_bytes:
+        size = transaction.name_bytes + len(join.transactional_id)
+        if self._accepted_bytes + size > MAX_BATCHED_BYTES:
             self._record_accepted()
         if not self._accepted:
             self._scheduler.call_soon(self._record_accepted)
-        if not self._accepted or self._accepted[-1][0] is not transaction:
+        if transaction not in self._transactions:
+            self._transactions[transaction] = None
             self._accepted_bytes += size
         self._accepted.append((transaction, join, reply))
 
@@ -100,23 +104,13 @@ class Joins:
 
     def _record_accepted(self) -> None:
         """Write the records of the accepted Joins' transactions, then answer."""
-        accepted, self._accepted, self._accepted_bytes = self._accepted, [], 0
-        if not accepted:
-            return
-        transactions = dict.fromkeys([one[0] for one in accepted])
-
-        def headers() -> list[Op]:
-            # A transaction that has ended since has a later record, and closes itself at these participants.
-            return [Put(keys.txn(one.key), one.header()) for one in transactions if one.state is State.OPEN]
-
-        apply_with_retry(
-            self._store, self._scheduler, headers, partial(self._await, accepted), _ignore, lazily=True
-        )
+        if self._accepted:
+            headers, applied = partial(_headers, self._transactions), partial(self._await, self._accepted)
+            self._accepted, self._transactions, self._accepted_bytes = [], {}, 0
+            apply_with_retry(self._store, self._scheduler, headers, applied, _ignore, lazily=True)
 
     # fault point: joins.await-record
     def _await(self, accepted: _Accepted, lsn: int) -> None:
-        for transaction, _, _ in accepted:
-            self._open.recorded(transaction)
         durable = [one for one in accepted if one[0].durable]
         if durable:
             accepted = [one for one in accepted if not one[0].durable]
@@ -129,6 +123,16 @@ class Joins:
             self._store.when_durable(lsn, committed)
         if accepted:
             self._store.when_replicated(partial(_answer, accepted))
+
+
+def _headers(transactions: Iterable[Transaction]) -> list[Op]:
+    # A transaction that has ended since has a later record, and closes itself at these participants.
+    return [Put(keys.txn(one.key), one.header()) for one in transactions if one.state is State.OPEN]
+
+
+def _refuse(refusal: JoinRefused, reply: SendToParticipant, error: Exception | None) -> None:
+    if error is None:
+        reply(refusal)
 
 
 def _answer(accepted: _Accepted, error: Exception | None) -> None:

@@ -1,13 +1,15 @@
 """Open transactions: how they begin, time out and are aborted by an administrator.
 
-A transaction past its deadline is aborted and its producer fenced (T9). Deadlines come from an index of the
-shard's store. A request that arrives while its transactional id is busy waits (T6).
+A transaction past its deadline is aborted and its producer fenced (T9). Deadlines come from a sorted index in
+memory. A request that arrives while its transactional id is busy waits (T6).
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any, Final
 
 from storage.io.clock import Scheduler, Timer
@@ -18,7 +20,7 @@ from txn.core.identities import Identities, Reply, unavailable
 from txn.core.node import NodeTotals
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore, Put, StoreFailed
-from txn.transaction import NEVER_MS, AbortCause, LastEnd, Transaction, TransactionalId
+from txn.transaction import NEVER_MS, AbortCause, LastEnd, State, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_TIMER_MS = 60_000
@@ -55,8 +57,8 @@ class OpenTransactions:
         """By transactional id. An id may change its owner while its transaction is open."""
         self.forget_member: Callable[[Transaction], None] = lambda _: None
         """Called with each aborted transaction, to remove it from its multi-producer transaction if it has one."""
-        self.count = 0
-        """The number of transactions that are open or ending."""
+        self.by_deadline: list[tuple[int, int, Transaction]] = []
+        """The transactions that are open or ending, each after its deadline and its txn_seq. Sorted."""
         self.end_term: Callable[[], None] = lambda: None
         """Called once, when the term's txn_seqs are about to run out. A later term has new ones."""
         self._next_seq = seqs.start
@@ -65,32 +67,36 @@ class OpenTransactions:
         self._timer_at_ms = 0
 
     def restore(self) -> None:
-        """Count the open transactions of the restored ids and start the deadline timer."""
-        self.count = sum(held.open is not None for held in self._ids)
+        """Index the open transactions of the restored ids and start the deadline timer."""
         for held in self._ids:
-            if held.open is not None and held.owner:
-                self._charge(held)
+            if held.open is not None:
+                self.by_deadline.append((held.open.deadline_ms, held.open.txn_seq, held.open))
+                if held.owner:
+                    self._charge(held)
+        self.by_deadline.sort()
         self._arm_timer()
 
-    def __iter__(self) -> Iterator[Transaction]:
-        """Yield the open transactions in deadline order, using the index instead of scanning all ids."""
-        for _, key in self._store.scan_index(keys.OPEN_BY_DEADLINE):
-            record = self._store.get(key)
-            held = self._ids.get(record.value["txid"]) if record is not None else None
-            if held is not None and held.open is not None:
-                yield held.open
+    @property
+    def count(self) -> int:
+        """The number of transactions that are open or ending."""
+        return len(self.by_deadline)
 
-    def queue_if_busy(self, name: str, call: Callable[[], None]) -> bool:
-        """If the id is busy, queue `call` to run afterwards and return True."""
+    def __iter__(self) -> Iterator[Transaction]:
+        """Iterate over the open transactions in deadline order."""
+        return iter([one for _, _, one in self.by_deadline if one.state is State.OPEN])
+
+    def queue_if_busy(self, name: str, call: Callable[..., None], *args: Any) -> bool:
+        """If the id is busy, queue `call(*args)` to run afterwards and return True."""
         held = self._ids.get(name)
         if held is None or not held.busy:
             return False
-        held.waiting.append(call)
+        held.waiting.append(partial(call, *args))
         return True
 
     def begin(self, held: TransactionalId) -> Transaction:
         """Begin a transaction for an id that has none. Raises KafkaError with POLICY_VIOLATION at a limit."""
-        if self._next_seq >= self._end_seq:
+        txn_seq = self._next_seq
+        if txn_seq >= self._end_seq:
             # The next number would name another term or shard, whose coordinator would call the transaction aborted.
             raise KafkaError(
                 ErrorCode.policy_violation, "the coordinator shard has used up its transaction numbers"
@@ -107,27 +113,31 @@ class OpenTransactions:
                     f"{held.owner} has its limit of {self._max_open_per_owner} transactions open",
                 )
             self._charge(held)
-        now_ms = self._scheduler.now_ms()
+        self._ids.used(held)
+        now_ms = held.used_ms
         deadline_ms = NEVER_MS if held.two_phase else now_ms + held.timeout_ms
-        transaction = Transaction(
-            held.name, held.producer_id, held.epoch, self._next_seq, now_ms, deadline_ms
+        transaction = held.open = Transaction(
+            held.name, held.producer_id, held.epoch, txn_seq, now_ms, deadline_ms, durable=held.durable
         )
-        transaction.durable = held.durable
-        self._next_seq += 1
+        self._next_seq = txn_seq + 1
         if self._end_seq - self._next_seq == SPARE_SEQS:
             self.end_term()
-        held.open = transaction
-        self._ids.used(held)
-        self.count += 1
+        insort(self.by_deadline, (deadline_ms, txn_seq, transaction))
         if self._timer is None or deadline_ms < self._timer_at_ms:
-            self.store_header(transaction)
             self._arm_timer()
         return transaction
 
-    def recorded(self, transaction: Transaction) -> None:
-        """Call when the first record of a transaction is written later than `begin`. The timer may have fired since."""
-        if self._timer is None or transaction.deadline_ms < self._timer_at_ms:
-            self._arm_timer()
+    def postpone(self, transaction: Transaction, deadline_ms: int) -> None:
+        """Move the deadline of an open transaction, unless it is later already. The caller stores the header."""
+        if deadline_ms > transaction.deadline_ms:
+            self._remove(transaction)
+            transaction.deadline_ms = deadline_ms
+            insort(self.by_deadline, (deadline_ms, transaction.txn_seq, transaction))
+
+    def _remove(self, transaction: Transaction) -> None:
+        position = bisect_left(self.by_deadline, (transaction.deadline_ms, transaction.txn_seq))
+        assert self.by_deadline[position][2] is transaction
+        del self.by_deadline[position]
 
     def _charge(self, held: TransactionalId) -> None:
         self._charged_to[held.name] = held.owner
@@ -153,10 +163,11 @@ class OpenTransactions:
 
     def closed(self, held: TransactionalId) -> None:
         """Clear the id's finished transaction and resume its waiting requests."""
+        assert held.open is not None
+        self._remove(held.open)
         held.open = None
-        self.count -= 1
-        owner = self._charged_to.pop(held.name, None)
-        if owner is not None:
+        if held.name in self._charged_to:
+            owner = self._charged_to.pop(held.name)
             self.by_owner[owner] -= 1
             if not self.by_owner[owner]:
                 del self.by_owner[owner]
@@ -172,13 +183,13 @@ class OpenTransactions:
             self._timer_at_ms = now_ms + AGAIN_MS
             self._timer = self._scheduler.call_later(AGAIN_MS, self.expire)
             return
-        due = [key for _, key in self._deadlines_before(now_ms + 1)]
-        for key in due:
-            record = self._store.get(key)
-            held = self._ids.get(record.value["txid"]) if record else None
-            if held is None or held.busy or held.open is None or held.open.key != keys.parse_txn(key):
-                continue  # already ending
-            self._fence(held, held.open, AbortCause.TIMEOUT, _ignore_result)
+        started = stopwatch()
+        due = self.by_deadline[: bisect_left(self.by_deadline, (now_ms + 1,))]
+        self._ending.stats.index_query_latency.observe(stopwatch() - started)
+        for _, _, transaction in due:
+            held = self._ids.get(transaction.transactional_id)
+            if held is not None and held.open is transaction and not held.busy:  # or it is already ending
+                self._fence(held, transaction, AbortCause.TIMEOUT, _ignore_result)
         self._arm_timer()
 
     def _fence(
@@ -206,21 +217,15 @@ class OpenTransactions:
             return
         reply(KafkaError(ErrorCode.invalid_txn_state, f"producer {producer_id} has no transaction open"))
 
-    def _deadlines_before(self, time_ms: int, limit: int | None = None) -> list[tuple[tuple[Any, ...], str]]:
-        """Query the deadline index, and record how long that takes."""
-        stats = self._ending.stats
-        started = stopwatch()
-        found = list(self._store.scan_index(keys.OPEN_BY_DEADLINE, high=(time_ms,), limit=limit))
-        stats.index_query_latency.observe(stopwatch() - started)
-        return found
-
     def _arm_timer(self) -> None:
         """Set one timer for the earliest deadline, capped at a minute in case the wall clock jumps."""
-        first = next(iter(self._deadlines_before(NEVER_MS, limit=1)), None)
-        if first is None:
+        started = stopwatch()
+        first_ms = next((at_ms for at_ms, _, one in self.by_deadline if one.state is State.OPEN), NEVER_MS)
+        self._ending.stats.index_query_latency.observe(stopwatch() - started)
+        if first_ms == NEVER_MS:
             return
         now_ms = self._scheduler.now_ms()
-        delay_ms = min(max(first[0][0] - now_ms, 0) + 1, MAX_TIMER_MS)
+        delay_ms = min(max(first_ms - now_ms, 0) + 1, MAX_TIMER_MS)
         if self._timer is not None:
             if self._timer_at_ms <= now_ms + delay_ms:
                 return

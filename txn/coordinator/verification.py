@@ -8,7 +8,6 @@ adds them. Nothing is accepted outside an open transaction, so no transaction ca
 from __future__ import annotations
 
 from collections.abc import Iterable
-from functools import partial
 from itertools import repeat
 from typing import Final
 
@@ -59,8 +58,9 @@ class Verification:
         groups: set[str],
         reply: Reply,
     ) -> None:
-        again = partial(self._add_explicitly, name, producer_id, epoch, partitions, groups, reply)
-        if self._open.queue_if_busy(name, again):
+        if self._open.queue_if_busy(
+            name, self._add_explicitly, name, producer_id, epoch, partitions, groups, reply
+        ):
             return
         with refusals(reply):
             held = self._joining(name, producer_id, epoch)
@@ -87,7 +87,7 @@ class Verification:
     ) -> Transaction:
         """Add to the id's open transaction, or to a new one, and return it.
 
-        The limits are checked before a transaction begins, because one without a record would never time out.
+        The limits are checked first, so that a refused request begins no transaction.
         """
         count = size_bytes = 0
         if transaction is not None:
@@ -169,7 +169,7 @@ class Verification:
             KafkaError: INVALID_TXN_STATE if the transaction was kept for a new producer, which can only end it
                 (KIP-939).
         """
-        if held.kept is not None:
+        if held.open is not None and held.kept is not None:
             raise KafkaError(
                 ErrorCode.invalid_txn_state, f"the prepared transaction of {held.name!r} must end first"
             )

@@ -78,7 +78,7 @@ class CommitProtocol:
             self.resolution.recorded(earlier, lsn)
             self.votes.collect(transaction, lsn, decide)
 
-        self._apply(batch, applied, done)
+        self._apply(batch, applied, done, lazily=True)
 
     def _decide(
         self,
@@ -114,21 +114,22 @@ class CommitProtocol:
         transaction.move(State.COMMITTED)
         transaction.finalized_ms = self._scheduler.now_ms()
         if transaction.membership is None:
-            self._show(transaction, None)
-            return
-        # A member's record must precede the deletion of the record that decided it.
+            self.resolution.committed(transaction)
+            self._finished(transaction)
+        else:
+            self._record_member(transaction, recorded)
+
+    def _record_member(self, transaction: Transaction, recorded: Callable[[], None]) -> None:
+        """A member's COMMITTED record must precede the deletion of the record that decided it."""
         self._in_doubt.add(transaction.key)
         batch = [Put(keys.txn(transaction.key), transaction.header())]
 
         def applied(lsn: int) -> None:
-            self._show(transaction, lsn)
+            self.resolution.committed(transaction, lsn)
+            self._finished(transaction)
             recorded()
 
         self._apply(batch, applied, lambda _: recorded(), lazily=True)
-
-    def _show(self, transaction: Transaction, lsn: int | None) -> None:
-        self.resolution.committed(transaction, lsn)
-        self._finished(transaction)
 
     def _finished(self, transaction: Transaction) -> None:
         self.committing.discard(transaction)
@@ -180,13 +181,12 @@ class CommitProtocol:
 
     def _apply(self, ops: Ops, applied: Callable[[int], None], failed: Done, *, lazily: bool = False) -> None:
         """Apply a batch that contains a transaction's header."""
-
-        def refused(failure: StoreFailed) -> None:
-            self.stats.failed_header_writes += 1
-            failed(unavailable(failure))
-
         self.stats.header_writes += 1
-        apply_with_retry(self._store, self._scheduler, ops, applied, refused, lazily=lazily)
+        apply_with_retry(self._store, self._scheduler, ops, applied, partial(self._failed, failed), lazily)
+
+    def _failed(self, failed: Done, failure: StoreFailed) -> None:
+        self.stats.failed_header_writes += 1
+        failed(unavailable(failure))
 
     # Transactions of an earlier coordinator.
 

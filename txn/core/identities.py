@@ -174,9 +174,9 @@ class Identities:
         if not name:
             raise KafkaError(ErrorCode.invalid_request, "the transactional id must not be empty")
         held = self._ids.get(name)
-        if held is None or (held.producer_id != producer_id and not held.was(producer_id)):
-            raise wrong_producer(name, producer_id)
-        if (held.producer_id, held.epoch) != (producer_id, epoch):
+        if held is None or held.producer_id != producer_id or held.epoch != epoch:
+            if held is None or (held.producer_id != producer_id and not held.was(producer_id)):
+                raise wrong_producer(name, producer_id)
             raise KafkaError(ErrorCode.producer_fenced, f"{name!r} has a newer producer")
         if not aborting and self.may_have_lost(held):
             if self.needs_new_epoch(held):
@@ -266,9 +266,10 @@ class Identities:
     def release(held: TransactionalId) -> None:
         """Mark the id as no longer busy and resume its waiting requests, which queue again if it becomes busy."""
         held.busy = False
-        waiting, held.waiting = held.waiting, []
-        for call in waiting:
-            call()
+        if held.waiting:
+            waiting, held.waiting = held.waiting, []
+            for call in waiting:
+                call()
 
     # -- InitProducerId
 

@@ -21,7 +21,8 @@ from msgspec import Struct
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.routes import LOST, Routes, still_needed
-from txn.messages import MAX_DEFERRED_PERIODS, RETRY_MS, Committed, Resolve, Resolved
+from txn.keys import TxnKey
+from txn.messages import MAX_DEFERRED_PERIODS, RETRY_MS, Committed, Resolve, Resolved, Scope
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from txn.transaction import State, Transaction
 
@@ -34,7 +35,11 @@ COMMIT_RETRY_PASSES: Final = MAX_DEFERRED_PERIODS + 1
 
 
 class _Resolving(Struct, eq=False):
+    """An aborted transaction, or committed ones with the same participants, which are resolved together."""
+
     transaction: Transaction
+    """The first of them."""
+    keys: list[TxnKey]
     done: Callable[[], None] | None
     answered: set[int]
     """The participants that have committed the outcome."""
@@ -64,7 +69,7 @@ class Resolution:
         self._scheduler = scheduler
         self._routes = routes
         self._shard = shard
-        self.outcomes: dict[keys.TxnKey, bool] = {}
+        self.outcomes: dict[TxnKey, bool] = {}
         """Whether it committed, for each transaction that has a final outcome and still has a record.
 
         A participant whose Join was lost may ask about one that all recorded participants have resolved.
@@ -72,8 +77,9 @@ class Resolution:
         self._unrecorded: deque[Transaction] = deque()
         self._recorded: deque[tuple[int, list[Transaction]]] = deque()
         """COMMITTED records that the store has yet to commit, with the lsn of their batch."""
-        self._resolving: dict[keys.TxnKey, _Resolving] = {}
-        self._deletions: list[keys.TxnKey] = []
+        self._resolving: dict[TxnKey, _Resolving] = {}
+        """By the key of the first transaction."""
+        self._deletions: list[TxnKey] = []
         self._has_committed = False
         """Since the last pass."""
         self._deferred_passes = 0
@@ -104,7 +110,7 @@ class Resolution:
     def aborted(self, transaction: Transaction, done: Callable[[], None]) -> None:
         """Send a final abort to its participants at once, and call `done` when all have committed it."""
         self.outcomes[transaction.key] = False
-        resolving = self._resolving[transaction.key] = _Resolving(transaction, done, set())
+        resolving = self._resolving[transaction.key] = _Resolving(transaction, [transaction.key], done, set())
         self._arm()
         self._send([resolving])
 
@@ -112,10 +118,11 @@ class Resolution:
         """Return operations for the caller's next batch, and the transactions to pass to `recorded` afterwards."""
         self._deferred_passes = 0
         ops: list[Op] = []
-        for key in self._deletions[:limit]:
-            del self.outcomes[key]
-            ops.append(Delete(keys.txn(key)))
-        del self._deletions[:limit]
+        if self._deletions:
+            for key in self._deletions[:limit]:
+                del self.outcomes[key]
+                ops.append(Delete(keys.txn(key)))
+            del self._deletions[:limit]
         transactions = []
         while self._unrecorded and limit > 0:
             transaction = self._unrecorded.popleft()
@@ -132,9 +139,11 @@ class Resolution:
                 self._arm()
 
     def on_resolved(self, message: Resolved) -> None:
+        resolved = set(message.keys)
         for key in message.keys:
             resolving = self._resolving.get(key)
-            if resolving is not None:
+            # A response to an earlier coordinator may name only some of the transactions.
+            if resolving is not None and resolved.issuperset(resolving.keys):
                 if message.span is not None and message.participant not in resolving.answered:
                     resolving.spans += (message.span,)
                 resolving.answered.add(message.participant)
@@ -167,7 +176,6 @@ class Resolution:
         requests: dict[int, Resolve] = {}
         for resolving in due:
             resolving.passes = 0
-            transaction = resolving.transaction
             unanswered, is_complete = self._unanswered(resolving)
             if is_complete and not unanswered:
                 self._finish(resolving)
@@ -175,15 +183,14 @@ class Resolution:
                 request = requests.get(participant)
                 if request is None:
                     request = requests[participant] = Resolve(participant, self._shard, [], [])
-                is_committed = transaction.state is State.COMMITTED
-                (request.committed if is_committed else request.aborted).append(transaction.key)
+                is_committed = resolving.transaction.state is State.COMMITTED
+                (request.committed if is_committed else request.aborted).extend(resolving.keys)
         for request in requests.values():
             self._routes.send(request)
 
     def _finish(self, resolving: _Resolving) -> None:
-        key = resolving.transaction.key
-        del self._resolving[key]
-        self._deletions.append(key)
+        del self._resolving[resolving.transaction.key]
+        self._deletions += resolving.keys
         if resolving.done is not None:
             resolving.done()
 
@@ -207,14 +214,23 @@ class Resolution:
             resolving.passes += 1
             if resolving.passes > (COMMIT_RETRY_PASSES if resolving.done is None else 1):
                 due.append(resolving)
-        # Polled, because waiting for the record would start a flush that the next commit might have to wait for.
-        while self._recorded and self._recorded[0][0] <= self._store.durable_lsn:
-            for transaction in self._recorded.popleft()[1]:
-                resolving = self._resolving[transaction.key] = _Resolving(transaction, None, set())
-                due.append(resolving)
-        self._send(due)
+        self._send([*due, *self._begin_resolving()])
         if self.outcomes and self._store.failure is None:
             self._arm()
+
+    def _begin_resolving(self) -> Iterable[_Resolving]:
+        """Group the transactions whose COMMITTED records have been committed since the last pass."""
+        begun: dict[tuple[Scope, ...], _Resolving] = {}
+        # Polled, because waiting for the record would start a flush that the next commit might have to wait for.
+        durable_lsn = self._store.durable_lsn if self._recorded else 0
+        while self._recorded and self._recorded[0][0] <= durable_lsn:
+            for transaction in self._recorded.popleft()[1]:
+                key, participants = transaction.key, tuple(transaction.joined.values())
+                if participants in begun:
+                    begun[participants].keys.append(key)
+                else:
+                    begun[participants] = self._resolving[key] = _Resolving(transaction, [key], None, set())
+        return begun.values()
 
     def _write_records(self) -> None:
         if not (self._unrecorded or self._deletions) or not self._store.takes():

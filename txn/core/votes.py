@@ -67,7 +67,9 @@ class Votes:
         voters = self._routes.locate(joined)
         if voters is None:
             return
-        if not voters:
+        if voters == (joined.id,) and not ballot.partial_votes:
+            self._routes.send(Prepare(joined.id, ballot.transaction.key, joined))
+        elif not voters:
             self._waive(ballot, joined)
         elif LOST in voters and ballot.transaction.state is not State.OPEN:
             self._finish(ballot, _lost_writes())

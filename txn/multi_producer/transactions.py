@@ -59,6 +59,7 @@ class MultiProducerTransactions:
         limits: GroupLimits,
         totals: NodeTotals,
         begin: Callable[[TransactionalId], Transaction],
+        postpone: Callable[[Transaction, int], None],
         abort_open: Callable[[TransactionalId, Transaction, Reply], None],
     ) -> None:
         self._store = store
@@ -68,6 +69,7 @@ class MultiProducerTransactions:
         self._limits = limits
         self._totals = totals
         self._begin = begin
+        self._postpone = postpone
         self._losers = ExcludedMembers(identities, ending, abort_open, freed=self._free)
         self._groups: dict[tuple[str, int], MultiProducerTransaction] = {}
         self._timer: Timer | None = None
@@ -231,7 +233,7 @@ class MultiProducerTransactions:
                 f"a multi-producer transaction may have at most {self._limits.members} members",
             )
         transaction.membership = wanted
-        transaction.deadline_ms = max(transaction.deadline_ms, group.deadline_ms)
+        self._postpone(transaction, group.deadline_ms)
         group.members[transaction.key] = transaction
         self._store.apply([Put(keys.txn(transaction.key), transaction.header())])
 
@@ -412,7 +414,7 @@ class MultiProducerTransactions:
             changes: list[Op] = []
             for transaction in group.members.values():
                 if transaction.state is State.OPEN:
-                    transaction.deadline_ms = max(transaction.deadline_ms, group.deadline_ms)
+                    self._postpone(transaction, group.deadline_ms)
                     changes.append(Put(keys.txn(transaction.key), transaction.header()))
             lsn = self._put(group, changes)
             outcome = GroupOutcome(batch, attempt, len(group.members), False)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
+from operator import attrgetter
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -38,6 +39,7 @@ ORPHAN_CHECK_MS: Final = 2_000
 """The participant asks about a transaction that has stayed unresolved for one whole period of this length."""
 JOIN_TIMEOUT_MS: Final = 10_000
 """Well below the clients' request timeout, so that their retries do not pile up while a shard has no leader."""
+_PRODUCER: Final = attrgetter("producer")
 _INTERRUPTED: Final = "the leader or the transaction changed while the write waited for its coordinator"
 
 Producer = tuple[int, int]
@@ -100,6 +102,7 @@ class Inquiry(Struct, eq=False):
 
 class _PendingJoin(Struct):
     request: Join
+    producer: Producer
     done: Callable[[KafkaError | None], None]
     periods: int = 0
     """How often the retry timer has found it waiting."""
@@ -194,7 +197,7 @@ class Participant:
         request = Join(
             shard, number, self.scope, loss_term, transactional_id, *producer, implicit, name, partitions
         )
-        self._joins[number] = _PendingJoin(request, done)
+        self._joins[number] = _PendingJoin(request, producer, done)
         if self._retry_timer is None:
             self._arm_retry()
         self._send(request)
@@ -206,8 +209,7 @@ class Participant:
         if isinstance(response, JoinRefused):
             pending.done(KafkaError(response.code, response.message))
             return
-        request = pending.request
-        producer = request.producer_id, request.epoch
+        request, producer = pending.request, pending.producer
         key = request.producer_id, request.epoch, response.txn_seq
         if self._log.is_closed(key):
             # An earlier coordinator sent Prepare, and its PREPARING record was lost.
@@ -217,7 +219,7 @@ class Participant:
         writer = self.writers.get(producer)
         if writer is None or writer.key < key:
             writer = self.writers[producer] = Writer(key, response.durable, set(), request.transactional_id)
-        if writer.key != key:
+        elif writer.key != key:
             pending.done(KafkaError(ErrorCode.not_leader_or_follower, _INTERRUPTED))
             return
         writer.joined.update(request.partitions or (request.name,))
@@ -236,9 +238,9 @@ class Participant:
             del self.writers[producer]
         # Under transactions v1, a waiting write does not say which transaction it belongs to. It fails with a
         # retriable error, and the client sends it again if it belongs to the next one.
-        if self._joins:
+        if self._joins and producer in map(_PRODUCER, self._joins.values()):
             for number, pending in list(self._joins.items()):
-                if pending.request.producer_id == key[0] and pending.request.epoch == key[1]:
+                if pending.producer == producer:
                     self._cancel_join(number)
 
     def _cancel_join(self, number: int, reason: str = _INTERRUPTED) -> None:
@@ -252,11 +254,13 @@ class Participant:
     def _on_prepare(self, request: Prepare, reply: SendToCoordinator) -> None:
         if request.joined.term > self.scope.term:
             return  # This leader is deposed.
-        self._close_transaction(request.key)
         key = request.key
+        writer = self.writers.get(key[:2])
+        self._close_transaction(key)
         if key in self._preparing:
             self._preparing[key][request] = reply  # A second entry would start a second flush.
-        elif not self._vote(request, reply):
+        elif (writer is not None and writer.key == key) or not self._vote(request, reply):
+            # A transaction that could still write has no vote in the log yet.
             if self._resolves:
                 self._write_outcomes()
             self._preparing[key] = {request: reply}
@@ -274,11 +278,12 @@ class Participant:
         """Send the vote if the log has one."""
         key, joined = request.key, request.joined
         loss_term = self._log.vote(key, joined)
-        if loss_term is not None:
-            scope = self.scope
-            span = (scope.first, scope.last) if scope.id != joined.id else None
-            reply(Vote(shard_of_seq(key[2]), scope.id, key, joined.id, joined.term, loss_term, span))
-        return loss_term is not None
+        if loss_term is None:
+            return False
+        scope = self.scope
+        span = (scope.first, scope.last) if scope.id != joined.id else None
+        reply(Vote(shard_of_seq(key[2]), scope.id, key, joined.id, joined.term, loss_term, span))
+        return True
 
     # Outcomes.
 

@@ -93,7 +93,8 @@ class MetaStore:
 
         Args:
             ops: The operations. Values are not copied and must not be mutated afterwards.
-            lazily: Set if nothing waits for this batch. A shard's journal then sends it with a later one.
+            lazily: Leave it to `when_durable` to request the flush. Until then, a shard's journal may hold the batch
+                back and send it with a later one.
 
         Raises:
             Conflict: A version condition failed.
@@ -102,14 +103,11 @@ class MetaStore:
 
         An exception, including one from an index's key function, leaves the store unchanged.
         """
-        journal = self._journal
-        lsn = journal.begin()
-        state = self._state
-        batch = state.plan(ops, lsn)
-        if not batch.effects:
+        journal, state = self._journal, self._state
+        batch = state.plan(ops, journal.begin())
+        if not (batch.puts or batch.deletes):
             return Applied(state.lsn)
-        payload = self._encode(batch)
-        journal.append(batch, payload)
+        journal.append(batch, self._encode(batch))
         if not lazily:
             journal.flush_now()
         state.commit(batch)
@@ -117,14 +115,10 @@ class MetaStore:
 
     def _encode(self, batch: Batch) -> bytes:
         puts: list[object] = []
-        deletes = []
-        for key, _, new in batch.effects:
-            if new is None:
-                deletes.append(key)
-            else:
-                puts += (key, new.value)
+        for put in batch.puts.items():
+            puts += put
         try:
-            payload: bytes = self._packer.pack([RESERVED, puts, deletes])
+            payload: bytes = self._packer.pack([RESERVED, puts, batch.deletes])
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidOperation(f"a key or value that is not plain msgpack data: {error}") from error
         if len(payload) > self._options.max_batch_bytes:
@@ -132,8 +126,8 @@ class MetaStore:
                 f"a batch of {len(payload)} bytes, the limit is {self._options.max_batch_bytes}"
             )
         if len(payload) > self._options.max_value_bytes:
-            for key, _, new in batch.effects:
-                size = 0 if new is None else len(self._packer.pack(new.value))
+            for key, value in batch.puts.items():
+                size = len(self._packer.pack(value))
                 if size > self._options.max_value_bytes:
                     limit = self._options.max_value_bytes
                     raise LimitExceeded(f"{key}: a value of {size} bytes, the limit is {limit}")

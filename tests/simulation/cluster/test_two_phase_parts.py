@@ -13,9 +13,10 @@ from tests.support.sim.loop import SimScheduler
 from txn import keys
 from txn.coordinator.load import take_over
 from txn.core.commit_protocol import CommitProtocol
-from txn.messages import Joined, Prepare, Resolve, Resolved, Scope, Vote
+from txn.core.resolution import Resolution
+from txn.messages import RETRY_MS, Joined, Prepare, Resolve, Resolved, Scope, Vote
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
-from txn.store import Put, StoreFailed
+from txn.store import Delete, Put, StoreFailed
 from txn.transaction import (
     NEVER_MS,
     LastEnd,
@@ -189,6 +190,33 @@ def test_leaders_learn_of_an_abort_only_after_it_is_durable(durable, state):
             assert (coordinator.sent, coordinator.ended) == ([Resolve(20, 0, [], [one.key])], [])
             coordinator.protocol.resolution.on_resolved(Resolved(0, 20, [one.key]))
             assert coordinator.ended == [None]
+
+
+def test_commits_that_are_resolved_together_are_forgotten_only_when_a_response_names_them_all():
+    scheduler, sent, ops = SimScheduler(), [], []
+    store = SimpleNamespace(
+        durable_lsn=1,
+        failure=None,
+        takes=lambda: True,
+        apply=lambda batch, lazily: ops.extend(batch) or SimpleNamespace(lsn=1),
+    )
+    routes = SimpleNamespace(locate=lambda joined: (joined.id,), send=sent.append)
+    resolution = Resolution(store, scheduler, routes, 0, lambda: False)
+    first, second, other = (
+        Transaction("y", 7, 3, seq, 5, NEVER_MS, State.COMMITTED, joined={scope.id: scope})
+        for seq, scope in enumerate((JOINED, JOINED, JOINED._replace(id=21)))
+    )
+    for one in (first, second, other):
+        resolution.committed(one, 1)
+    scheduler.advance(RETRY_MS)
+    assert sent[3:] == [Resolve(20, 0, [first.key, second.key], []), Resolve(21, 0, [other.key], [])]
+    resolution.on_resolved(Resolved(0, 20, [first.key]))
+    scheduler.advance(RETRY_MS)
+    assert Delete(keys.txn(second.key)) not in ops
+    resolution.on_resolved(Resolved(0, 20, [first.key, second.key]))
+    scheduler.advance(RETRY_MS)
+    assert ops == [Delete(keys.txn(first.key)), Delete(keys.txn(second.key))]
+    assert list(resolution.outcomes) == [other.key]
 
 
 # Range leaders.

@@ -6,8 +6,8 @@ therefore atomic, and readers never see part of one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, zip_longest
 
 from msgspec import Struct
 
@@ -34,11 +34,20 @@ _new = tuple.__new__  # equivalent to a NamedTuple's constructor, at half the co
 
 
 class Batch(Struct, frozen=True):
-    """A validated batch, ready for `commit`. `effects` is empty if it changes no record."""
+    """The net changes of a validated batch, ready for `commit`. No key is in both `puts` and `deletes`."""
 
     lsn: int
-    effects: list[Effect]
+    puts: dict[str, Value]
+    deletes: list[str]
+    replaced: list[Record | None]
+    """The previous records of the keys in `puts`, and then of those in `deletes`."""
     index_changes: list[IndexChange]
+
+    @property
+    def effects(self) -> list[Effect]:
+        """Built on demand, because only watches, snapshots, indexes and rollbacks need them."""
+        written = [_new(Record, (value, self.lsn)) for value in self.puts.values()]
+        return list(zip_longest([*self.puts, *self.deletes], self.replaced, written))
 
 
 class State:
@@ -59,11 +68,8 @@ class State:
         self._records: dict[str, Record] = {} if records is None else records
         self._keys = LazySortedSet(self._records)
         self._indexes = {name: SecondaryIndex(name, spec) for name, spec in schema.indexes.items()}
-        self._head = min((len(index.prefix) for index in self._indexes.values()), default=0)
-        self._indexes_by_head: dict[str, list[SecondaryIndex]] = {}
-        """By the first `_head` characters of their prefixes, so that one lookup rules out most keys."""
+        self._indexed_prefixes = tuple(spec.prefix for spec in schema.indexes.values())
         for index in self._indexes.values():
-            self._indexes_by_head.setdefault(index.prefix[: self._head], []).append(index)
             index.rebuild(self._records)
         self._plans = 0
         self._view: FrozenView | None = None
@@ -91,74 +97,76 @@ class State:
         `lsn` is the lsn to give the batch; 0 means the next one. Raises `Conflict`, `InvalidOperation` or
         `LimitExceeded`.
         """
-        lsn = lsn or self.lsn + 1
-        short = self._short_key
-        written: dict[str, Record | None] = {}
+        puts: dict[str, Value] = {}
+        deletes: dict[str, None] = {}
         for op in ops:
             if type(op) is Put:
                 key = op.key
-                if type(key) is not str or not 0 < len(key) <= short:
+                if type(key) is not str or not key or len(key) > self._short_key:
                     self._check_key(key)
                 if op.expect != ANY:
-                    self._expect(key, op.expect, written)
-                written[key] = _new(Record, (op.value, lsn))
+                    self._expect(key, op.expect, puts, deletes)
+                puts[key] = op.value
+                deletes.pop(key, None)
             elif type(op) is Delete:
+                key = op.key
                 if op.expect != ANY:
-                    self._expect(op.key, op.expect, written)
-                written[op.key] = None
+                    self._expect(key, op.expect, puts, deletes)
+                puts.pop(key, None)
+                if key in self._records:
+                    deletes[key] = None
             else:
                 raise InvalidOperation(f"not an operation: {op!r}")
-        return self._batch(lsn, written)
+        return self._batch(lsn or self.lsn + 1, puts, [*deletes])
 
-    def plan_given(self, lsn: int, puts: Mapping[str, Value], deletes: Iterable[str]) -> Batch:
+    def plan_given(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
         """Rebuild a batch from the net effects that another node planned against the same state.
 
         Raises:
-            ValueError: The states have diverged: the lsn is not newer, or a deleted key does not exist.
+            ValueError: The states have diverged: the lsn is not newer, or a deleted key does not exist or is repeated.
         """
         if lsn <= self.lsn:
             raise ValueError(f"batch {lsn} after batch {self.lsn}")
-        written: dict[str, Record | None] = {key: _new(Record, (value, lsn)) for key, value in puts.items()}
+        if len({*puts, *deletes}) < len(puts) + len(deletes):
+            raise ValueError(f"batch {lsn} changes a key twice")
         for key in deletes:
             if key not in self._records:
                 raise ValueError(f"batch {lsn} deletes {key}, which is not there")
-            written[key] = None
-        return self._batch(lsn, written)
+        return self._batch(lsn, puts, deletes)
 
-    def _batch(self, lsn: int, written: dict[str, Record | None]) -> Batch:
-        records = self._records
-        effects: list[Effect] = []
-        index_changes: list[IndexChange] = []
+    def _batch(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
+        keys = [*puts, *deletes]
+        batch = Batch(lsn, puts, deletes, [*map(self._records.get, keys)], [])
+        for key in keys:
+            if key.startswith(self._indexed_prefixes):
+                self._plan_indexes(batch)
+                break
+        return batch
+
+    def _plan_indexes(self, batch: Batch) -> None:
         self._plans += 1
-        for key, new in written.items():
-            old = records.get(key)
-            if new is None and old is None:
-                continue
-            effect = key, old, new
-            effects.append(effect)
-            for index in self._indexes_by_head.get(key[: self._head], ()):
-                if key.startswith(index.prefix) and (change := index.plan(effect, self._plans)) is not None:
-                    index_changes.append(change)  # noqa: PERF401
-        return Batch(lsn, effects, index_changes)
+        for effect in batch.effects:
+            for index in self._indexes.values():
+                if effect[0].startswith(index.prefix) and (change := index.plan(effect, self._plans)):
+                    batch.index_changes.append(change)
 
     def commit(self, batch: Batch) -> None:
         """Apply the most recently planned batch."""
-        assert batch.lsn > self.lsn, f"batch {batch.lsn} after {self.lsn}"
-        records = self._records
-        view = self._view
-        for key, old, new in batch.effects:
-            if view is not None:
-                view.keep(key, old)
-            if new is None:
-                del records[key]
-                self._keys.remove(key)
-            else:
-                if old is None:
-                    self._keys.add(key)
-                records[key] = new
+        lsn, records = batch.lsn, self._records
+        assert lsn > self.lsn, f"batch {lsn} after {self.lsn}"
+        if self._view is not None:
+            for key, old, _ in batch.effects:
+                self._view.keep(key, old)
+        for key, value in batch.puts.items():
+            if key not in records:
+                self._keys.add(key)
+            records[key] = _new(Record, (value, lsn))
+        for key in batch.deletes:
+            del records[key]
+            self._keys.remove(key)
         for change in batch.index_changes:
             change.owner.apply(change)
-        self.lsn = batch.lsn
+        self.lsn = lsn
 
     def undo(self, batches: Sequence[Batch], lsn: int) -> None:
         """Roll back the most recent batches, given oldest first, and restore `lsn`.
@@ -187,14 +195,14 @@ class State:
         if len(key) > self._short_key and len(key.encode("utf-8", "surrogatepass")) > limit:
             raise LimitExceeded(f"the key {key[:100]}... is longer than {limit} bytes")
 
-    def _expect(self, key: str, expect: int, written: dict[str, Record | None]) -> None:
+    def _expect(self, key: str, expect: int, puts: dict[str, Value], deletes: dict[str, None]) -> None:
         if expect < ANY:
             raise InvalidOperation(f"{key}: invalid expected version {expect}")
-        if key in written:
-            actual = ABSENT if written[key] is None else WITHIN_BATCH
+        if key in puts:
+            actual = WITHIN_BATCH
         else:
             record = self._records.get(key)
-            actual = ABSENT if record is None else record.version
+            actual = ABSENT if record is None or key in deletes else record.version
         if expect not in (ANY, actual):
             raise Conflict(key, expect, actual)
 
