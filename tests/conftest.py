@@ -25,6 +25,8 @@ class FromWorkers:
 
 
 def pytest_configure(config: pytest.Config) -> None:
+    # With Python's default thresholds, the garbage collector takes an eighth of the time of the simulated tests.
+    gc.set_threshold(50_000, 5, 5)
     config.addinivalue_line("markers", "feature(name, client): the client feature that a scenario covers")
     if config.getoption("--soak"):
         os.environ[SOAK_VARIABLE] = "1"

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import is_dataclass, replace
+from dataclasses import replace
+from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from tests.simulation.engine.network import Connection, Gone
 from tests.support.sim.routing import coordinator_key
 from wire.apis import ApiKey
+from wire.codec.schema import EntityClass, fields_of
 from wire.errors import ErrorCode
 
 if TYPE_CHECKING:
@@ -195,11 +197,24 @@ class ClusterLink(Link):
         return replace(answers[0], **{names.answered_topics: (whole,)})
 
 
-def _sends_elsewhere(value: Any) -> bool:
-    if isinstance(value, ErrorCode):
-        return value in ELSEWHERE
-    if isinstance(value, tuple | list):
-        return any(map(_sends_elsewhere, value))
-    return is_dataclass(value) and any(
-        _sends_elsewhere(getattr(value, name)) for name in value.__dataclass_fields__
+def _sends_elsewhere(message: Any) -> bool:
+    """Return whether a response, or a message nested in it, has an error in `ELSEWHERE`."""
+    errors, nested = _fields_with_errors(type(message))
+    for name in errors:
+        if getattr(message, name) in ELSEWHERE:
+            return True
+    for name in nested:
+        value = getattr(message, name) or ()
+        if any(map(_sends_elsewhere, value if isinstance(value, tuple) else (value,))):
+            return True
+    return False
+
+
+@cache
+def _fields_with_errors(entity: EntityClass) -> tuple[list[str], list[str]]:
+    """Return the names of a message's error codes, and those of its fields whose messages have error codes."""
+    fields = fields_of(entity)
+    return (
+        [field.name for field in fields if field.kafka_type == "error_code"],
+        [field.name for field in fields if field.entity and any(_fields_with_errors(field.entity))],
     )

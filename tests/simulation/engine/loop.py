@@ -45,12 +45,9 @@ class Loop:
         self.steps = 0
         """Callbacks run so far."""
         self._random = random.Random(seed).random
-        self._ready: deque[tuple[Process, Callable[..., Any], tuple[Any, ...]]] = deque()
+        self.ready: deque[tuple[Process, Callable[..., Any], tuple[Any, ...]]] = deque()
         self._timers: list[tuple[float, float, int, Timer]] = []
         self._counter = 0
-
-    def soon(self, process: Process, callback: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        self._ready.append((process, callback, args))
 
     def later(
         self, process: Process, delay_ms: float, callback: Callable[..., Any], args: tuple[Any, ...]
@@ -63,7 +60,7 @@ class Loop:
 
     def run(self, until: Callable[[], bool], *, max_steps: int) -> bool:
         """Run until the condition holds. Return False if the loop runs out of work or exceeds `max_steps`."""
-        ready, timers = self._ready, self._timers
+        ready, timers = self.ready, self._timers
         limit = self.steps + max_steps
         while not until():
             while timers and timers[0][0] <= self.now_ms:
@@ -142,14 +139,14 @@ class Process:
         return int(self.loop.now_ms)
 
     def call_soon(self, callback: Callable[..., Any], *args: Any) -> None:
-        self.loop.soon(self, callback, args)
+        self.loop.ready.append((self, callback, args))
 
     def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Timer:
         return self.loop.later(self, delay_ms, callback, args)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> Task:
         task = Task(self, coroutine)
-        self.loop.soon(self, task.step, ())
+        self.call_soon(task.step)
         return task
 
     def sleep(self, delay_ms: float) -> Future[None]:
@@ -182,7 +179,7 @@ class Future(Generic[T]):
 
     def _wake(self) -> None:
         if self.waiter is not None:
-            self.process.loop.soon(self.process, self.waiter.step, ())
+            self.process.call_soon(self.waiter.step)
 
     def __await__(self) -> Generator[Future[T], None, T]:
         if not self.done:
@@ -212,7 +209,7 @@ class Task:
             return
         future.waiter = self
         if future.done:
-            self.process.loop.soon(self.process, self.step, ())
+            self.process.call_soon(self.step)
 
     def cancel(self) -> None:
         """Close the coroutine, so that it never resumes."""

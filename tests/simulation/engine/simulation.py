@@ -133,11 +133,14 @@ class _Run:
         if refused:
             return False
         self.nemesis.heal()
-        done = world.run_until(
-            lambda: all(task.done for _, task in tasks),
-            max_ms=120_000,
-            what="clients that never came to an end",
-        )
+        running = [task for _, task in tasks]
+
+        def all_are_done() -> bool:
+            while running and running[-1].done:
+                running.pop()
+            return not running
+
+        done = world.run_until(all_are_done, max_ms=120_000, what="clients that never came to an end")
         if not done:
             world.faults_found.append(str([name for name, task in tasks if not task.done]))
         return done

@@ -48,16 +48,23 @@ class Explored:
 
 def explore(scenario: Scenario, *, max_states: int = 1 << 60) -> Explored:
     """Search until the first violation, or until more than `max_states` states are known."""
+    gc.disable()  # It would take half of the time, scanning states that stay alive.
+    try:
+        return _explore(scenario, max_states)
+    finally:
+        # The states are garbage now and still in the youngest generation, so one pass frees them.
+        gc.collect(0)
+        gc.enable()
+
+
+def _explore(scenario: Scenario, max_states: int) -> Explored:
     began = time.process_time()
     search = _Search(World(scenario))
     found, is_exhausted = None, False
-    gc.disable()  # It would take half of the time, scanning states that stay alive.
     try:
         is_exhausted = search.run(max_states)
     except Exception as error:  # noqa: BLE001 - an exception of the product is a finding too
         found = Found(error, search.faults, search.trace())
-    finally:
-        gc.enable()
     seconds = time.process_time() - began
     return Explored(
         len(search.origins), len(search.finishing), len(search.world.machines), is_exhausted, found, seconds

@@ -7,10 +7,12 @@ measured in function calls per event-loop iteration, so the result does not depe
 
 from __future__ import annotations
 
-import sys
+import cProfile
+import importlib
 from collections.abc import Callable, Iterator
-from functools import cache
+from functools import cache, partial
 from typing import Any
+from unittest import mock
 from uuid import UUID
 
 import pytest
@@ -43,7 +45,7 @@ class Probe:
         self._session = Session(
             client.session._node, self, "probe", on_fault=self._fault, offload=self._offload
         )
-        self._calls = self._import_depth = 0
+        self._profile: cProfile.Profile | None = None
         self.response = bytearray()
         self.largest_iteration = self.total_calls = self.offloaded = 0
         self.closed = False
@@ -64,34 +66,33 @@ class Probe:
 
     def _offload(self, work: Callable[[], Any], done: Callable[[Callable[[], Any]], None]) -> None:
         self.offloaded += 1
-        sys.setprofile(None)
-        result = work()
-        sys.setprofile(self._count)
+        result = self._uncounted(work)
         self._scheduler.call_soon(done, lambda: result)
 
-    def _count(self, frame: Any, event: str, _argument: Any) -> None:
-        """Imports are not counted: they happen once per process, in whichever test first uses a schema."""
-        if frame.f_code.co_name == "_find_and_load":
-            self._import_depth += (event == "call") - (event == "return")
-        elif not self._import_depth:
-            self._calls += event in ("call", "c_call")
+    def _uncounted(self, work: Callable[..., Any], *args: Any) -> Any:
+        profile, self._profile = self._profile, None
+        if profile is None:
+            return work(*args)
+        profile.disable()
+        try:
+            return work(*args)
+        finally:
+            self._profile = profile
+            profile.enable()
 
     def _measure(self, iteration: Callable[[], Any]) -> Any:
-        self._calls = 0
-        sys.setprofile(self._count)
+        profile = self._profile = cProfile.Profile(subcalls=False)
         try:
-            return iteration()
+            return profile.runcall(iteration)
         finally:
-            sys.setprofile(None)
-            self.largest_iteration = max(self.largest_iteration, self._calls)
-            self.total_calls += self._calls
+            self._profile = None
+            calls = sum(function.callcount for function in profile.getstats())
+            self.largest_iteration = max(self.largest_iteration, calls)
+            self.total_calls += calls
 
     def run(self, frames: bytes, responses: int = 1) -> list[bytes]:
         """Send the frames, and run the loop until all responses are there."""
-        self._measure(lambda: self._session.received(frames))
         found: list[bytes] = []
-        run_iteration = self._scheduler.run_iteration
-        self._scheduler.run_iteration = lambda: self._measure(run_iteration)
 
         def is_complete() -> bool:
             while self.response:
@@ -100,10 +101,15 @@ class Probe:
                 del self.response[:size]
             return len(found) == responses or self.closed
 
-        try:
+        # Imports are not counted: they happen once per process, in whichever test first uses a schema.
+        load = partial(self._uncounted, importlib._bootstrap._find_and_load)
+        iteration = partial(self._measure, self._scheduler.run_iteration)
+        with (
+            mock.patch.object(importlib._bootstrap, "_find_and_load", load),
+            mock.patch.object(self._scheduler, "run_iteration", iteration),
+        ):
+            self._measure(lambda: self._session.received(frames))
             self._scheduler.run_until(is_complete, max_ms=120_000)
-        finally:
-            del self._scheduler.run_iteration
         assert not self.closed
         return found
 

@@ -13,6 +13,7 @@ import os
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import lru_cache
 from typing import Any
 
 from storage.io.disk import ColdRead, FlushDone, Span
@@ -46,8 +47,8 @@ class Content:
         return result
 
     def read(self, position: int, size: int) -> bytes:
-        size = max(0, min(size, self._size - position))
-        return bytes(self._head[position : position + size]).ljust(size, b"\0")
+        found = bytes(memoryview(self._head)[position : position + size]) if size > 0 else b""
+        return found if len(found) == size else found.ljust(min(size, self._size - position), b"\0")
 
     def apply(self, position: int, data: bytes | None) -> None:
         """Write `data` at `position`. If `data` is None, set the file size to `position`."""
@@ -55,10 +56,12 @@ class Content:
             del self._head[position:]
             self._size = position
             return
-        if position > len(self._head):
-            self._head.extend(bytes(position - len(self._head)))
-        self._head[position : position + len(data)] = data
-        self._size = max(self._size, position + len(data))
+        head, end = self._head, position + len(data)
+        if position > len(head):
+            head.extend(bytes(position - len(head)))
+        head[position:end] = data
+        if end > self._size:
+            self._size = end
 
 
 class Inode:
@@ -231,7 +234,7 @@ class SimFile:
         self._check(write=True)
         if self._write_error is not None:
             raise self._write_error
-        write = position, b"".join(bytes(buffer) for buffer in buffers)
+        write = position, b"".join(buffers)
         self._queued.append(write)
         self._in_progress.append([])
         self._disk.scheduler.call_later(delay_ms, self._appended)
@@ -282,7 +285,7 @@ class SimFile:
         self.drain()
         if self._disk.write_delay_ms(self.path):
             self._disk.waits.append(("write", self.path))
-        return self._write(b"".join(bytes(buffer) for buffer in buffers), position)
+        return self._write(b"".join(buffers), position)
 
     def _write(self, data: bytes, position: int) -> int:
         self._disk.meet("write", self.path)
@@ -733,5 +736,6 @@ class SimDisk:
                 found.append(child)
 
 
-def split(path: str) -> list[str]:
-    return [name for name in path.split("/") if name]
+@lru_cache(maxsize=4_096)
+def split(path: str) -> tuple[str, ...]:
+    return tuple(name for name in path.split("/") if name)

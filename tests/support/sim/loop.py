@@ -16,16 +16,20 @@ from typing import Any
 
 
 class SimTimer:
-    __slots__ = ("args", "callback", "cancelled", "due_ms")
+    __slots__ = ("args", "callback", "cancelled")
 
-    def __init__(self, due_ms: float, callback: Callable[..., Any], args: tuple[Any, ...]) -> None:
-        self.due_ms = due_ms
+    def __init__(self, callback: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self.callback = callback
         self.args = args
         self.cancelled = False
 
     def cancel(self) -> None:
         self.cancelled = True
+
+    def fire(self) -> None:
+        # An earlier callback of the same iteration may have cancelled it.
+        if not self.cancelled:
+            self.callback(*self.args)
 
 
 class SimScheduler:
@@ -51,19 +55,24 @@ class SimScheduler:
         self._ready.append((callback, args))
 
     def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> SimTimer:
-        timer = SimTimer(self._now_ms + max(0.0, delay_ms), callback, args)
+        timer = SimTimer(callback, args)
+        due_ms = self._now_ms + delay_ms if delay_ms > 0 else self._now_ms
         tie = self._random.random() if self._random is not None else 0.0
-        heapq.heappush(self._timers, (timer.due_ms, tie, next(self._counter), timer))
+        heapq.heappush(self._timers, (due_ms, tie, next(self._counter), timer))
         return timer
 
     # Controls for tests.
 
     def run_iteration(self) -> int:
         """Run one iteration: only the callbacks that are ready now. Returns their number."""
-        self._take_due()
-        count = len(self._ready)
+        ready, timers = self._ready, self._timers
+        while timers and timers[0][0] <= self._now_ms:
+            timer = heapq.heappop(timers)[3]
+            if not timer.cancelled:
+                ready.append((timer.fire, ()))
+        count = len(ready)
         for _ in range(count):
-            callback, args = self._ready.popleft()
+            callback, args = ready.popleft()
             callback(*args)
         self.turns += 1
         return count
@@ -116,13 +125,3 @@ class SimScheduler:
         while self._timers and self._timers[0][3].cancelled:
             heapq.heappop(self._timers)
         return self._timers[0][0] if self._timers else None
-
-    def _take_due(self) -> None:
-        while (due := self._next_due()) is not None and due <= self._now_ms:
-            timer = heapq.heappop(self._timers)[3]
-            self._ready.append((self._fire, (timer,)))
-
-    @staticmethod
-    def _fire(timer: SimTimer) -> None:
-        if not timer.cancelled:
-            timer.callback(*timer.args)
