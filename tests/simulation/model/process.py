@@ -6,6 +6,7 @@ A process is deterministic. It changes only in `handle`, and affects the rest of
 from __future__ import annotations
 
 import enum
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -126,7 +127,7 @@ class Loop:
             callback(*arguments)
 
 
-class Process:
+class Process(ABC):
     """A client, or the leader of a Raft group for one term."""
 
     def __init__(self, address: Address) -> None:
@@ -152,8 +153,9 @@ class Process:
     def fingerprint(self) -> bytes:
         return fingerprint(self)
 
+    @abstractmethod
     def view(self) -> View:
-        raise NotImplementedError
+        """Return the part of the state that the oracle checks."""
 
     def steps(self) -> list[Input]:
         """Return what will happen without a message or a timer."""
@@ -168,14 +170,15 @@ class Process:
 
     # Inputs.
 
+    @abstractmethod
     def receive(self, envelope: Envelope) -> None:
-        raise NotImplementedError
+        """Handle a message from another process."""
 
     def receive_in_batch(self, envelope: Envelope) -> None:
         """Like `receive`, but the next input arrives in the same event-loop iteration."""
         self.receive(envelope)
 
-    def resume(self) -> None:
+    def resume(self) -> None:  # noqa: B027 - `handle` does the work
         """Only run the callbacks that are ready."""
 
     def fire(self, name: str, occurrence: int) -> None:
@@ -223,17 +226,17 @@ class Leader(Process):
     def fingerprint(self) -> bytes:
         return fingerprint(self, self.committed, self.completed_round)
 
+    @abstractmethod
     def apply(self, entry: Any) -> None:
         """Apply a committed entry."""
-        raise NotImplementedError
 
+    @abstractmethod
     def successor(self, loss_term: int, is_restart: bool) -> Callable[[], Leader]:
         """Return the constructor of the next term's leader, which has only a snapshot of the committed entries.
 
         Args:
             is_restart: Whether a single broker starts, so that no other leader has survived.
         """
-        raise NotImplementedError
 
     # The log, for the product.
 
