@@ -14,15 +14,15 @@ from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
 from tests.simulation.engine.plan import Plan
+from tests.simulation.engine.profiles import blackout
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size
 
 SEEDS = {
-    3: range(campaign_size("SEALOG_CLUSTER_SEEDS", 30, soak=150)),
-    # 152 and 167 add a blackout, a restart and a refused commit, which the first 16 of the others lack.
-    5: [152, 167, *range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 16, soak=50))],
+    3: range(campaign_size("SEALOG_CLUSTER_SEEDS", 10, soak=150)),
+    5: range(180, 180 + campaign_size("SEALOG_CLUSTER_SEEDS", 4, soak=50)),
 }
-MORE_SEEDS = range(1000, 1300)
+SEARCH_SEEDS = 40
 HAPPENS = (
     *(f"fault: {kind}" for kind in CLUSTER_FAULT_KINDS),
     "transactions committed",
@@ -42,19 +42,24 @@ def run_seed(seed: int, nodes: int) -> Counter[str]:
     return result.stats
 
 
+def run_plan(plan: Plan) -> Counter[str]:
+    result = simulate(plan)
+    assert not result.failed, "\n".join([*result.violations[:10], f"for --plan: {plan.to_json()}"])
+    return result.stats
+
+
 @pytest.mark.parametrize("nodes", SEEDS)
 def test_no_seed_finds_a_violation(nodes: int) -> None:
+    """Directed plans add the faults and events that the random ones lack."""
     total: Counter[str] = Counter()
     for seed in SEEDS[nodes]:
         total.update(run_seed(seed, nodes))
-    # Any change of timing moves the rare events to other seeds. A commit is refused mostly after a blackout.
-    more = (
-        seed for seed in MORE_SEEDS if any(one.kind == "blackout" for one in draw_for(seed, nodes).faults)
-    )
+    more = iter(range(SEARCH_SEEDS))
     while missing := [what for what in HAPPENS if not total[what]]:
-        extra = next(more, None)
-        assert extra is not None, f"no seed covers {missing}"
-        total.update(run_seed(extra, nodes))
+        seed = next(more, None)
+        assert seed is not None, f"no seed covers {missing}"
+        kinds = sorted({kind for kind in CLUSTER_FAULT_KINDS if f"fault: {kind}" in missing})
+        total.update(run_plan(blackout(seed, nodes, kinds)))
 
 
 @pytest.mark.parametrize(
@@ -63,14 +68,25 @@ def test_no_seed_finds_a_violation(nodes: int) -> None:
         txn_mutants.shows_open_transactions,
         txn_mutants.forgets_aborted_ranges_at_startup,
         txn_mutants.resolves_without_the_aborted_ranges,
-        pytest.param(txn_mutants.reads_without_asking_the_coordinator, marks=pytest.mark.soak),
-        pytest.param(txn_mutants.lists_the_end_without_acknowledged_writes, marks=pytest.mark.soak),
     ],
 )
 def test_a_planted_fault_is_found(mutant) -> None:
+    must_be_found(lambda seed: run_plan(blackout(seed, 3)), mutant, 0, SEARCH_SEEDS)
+
+
+def test_the_plan_that_finds_planted_faults_passes_without_them() -> None:
+    run_plan(blackout(0, 3))
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "mutant",
+    [txn_mutants.reads_without_asking_the_coordinator, txn_mutants.lists_the_end_without_acknowledged_writes],
+)
+def test_a_planted_fault_with_a_narrow_window_is_found(mutant) -> None:
     must_be_found(lambda seed: run_seed(seed, 3), mutant, 0, 150)
 
 
 def test_a_saved_plan_reproduces_the_run() -> None:
-    plan = draw_for(9, 5)
+    plan = draw_for(1, 5)
     assert simulate(plan).trace == simulate(Plan.from_json(plan.to_json())).trace

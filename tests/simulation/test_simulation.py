@@ -14,17 +14,26 @@ from tests.simulation.actors.actor import decode
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine.mutants import MUTANTS, planted
 from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
+from tests.simulation.engine.profiles import blackout, cuts_during_commits, lost_responses
 from tests.simulation.engine.shrink import shrink
 from tests.simulation.engine.simulation import simulate
-from tests.support.campaigns import campaign_size
+from tests.support.campaigns import campaign_size, sized
 from tests.support.sim.node import batch
 from wire.errors import KafkaError
 from wire.records.batch import parse_header
 
 ROOT = Path(__file__).resolve().parents[2]
-SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 195, soak=2_000)
+SEEDS = campaign_size("SEALOG_SIMULATION_SEEDS", 110, soak=2_000)
 FIRST = 100
-AT_ONCE = 95
+AT_ONCE = sized(10, soak=95)
+SEARCH_SEEDS = 300
+PROFILES = {
+    "commit-without-votes": cuts_during_commits,
+    "recovery-without-votes": cuts_during_commits,
+    "reboot-unnoticed": lambda seed: blackout(seed, 1),
+    "no-duplicates-known": lost_responses,
+}
+"""Plans for the planted faults that few random plans find."""
 
 
 def run_seeds(seeds: range) -> Counter[str]:
@@ -76,8 +85,9 @@ def test_a_simulated_reader_checks_a_batch_before_it_skips_it() -> None:
 
 
 def test_the_seeds_cover_every_fault_and_client_behaviour() -> None:
-    """The first hundred seeds pass, and exercise every kind of fault and client activity."""
-    total = run_seeds(range(FIRST))
+    """The first seeds pass. Further ones run until every kind of fault and client activity has occurred."""
+    seed = sized(40, soak=FIRST)
+    total = run_seeds(range(seed))
     wanted = [f"fault: {kind}" for kind in (*sorted(set(FAULT_KINDS)), "damage")]
     wanted += [
         "transactions committed",
@@ -92,14 +102,20 @@ def test_the_seeds_cover_every_fault_and_client_behaviour() -> None:
         "transactions that continued after a restart",
     ]
     wanted += ["corruption detected at startup"]
-    missing = [what for what in wanted if not total[what]]
-    assert not missing, f"{missing} did not happen: {total}"
+    while missing := [what for what in wanted if not total[what]]:
+        assert seed < SEARCH_SEEDS, f"{missing} did not happen: {total}"
+        total.update(run_seeds(range(seed, seed + 1)))
+        seed += 1
 
 
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_planted_fault_is_found(name: str) -> None:
-    """The hundred seeds pass without the fault. Which of them finds it changes with the broker's timing."""
-    must_be_found(lambda seed: run_seeds(range(seed, seed + 1)), lambda: planted(name), 0, FIRST)
+    def run(seed: int) -> None:
+        result = simulate(PROFILES.get(name, draw_plan)(seed))
+        assert not result.failed, result.violations[:10]
+
+    seed = must_be_found(run, lambda: planted(name), 0, SEARCH_SEEDS)
+    run(seed)  # The same seed passes without the fault.
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -114,8 +130,8 @@ def test_runs_do_not_depend_on_the_hash_seed() -> None:
     script = (
         "from tests.simulation.engine.cluster_plan import draw_for\n"
         "from tests.simulation.engine.simulation import simulate\n"
-        "print([simulate(draw_for(seed, 1)).trace for seed in range(10)])\n"
-        "print([simulate(draw_for(seed, 3)).trace for seed in (14, 44, 64)])"
+        f"print([simulate(draw_for(seed, 1)).trace for seed in range({sized(5, soak=10)})])\n"
+        f"print([simulate(draw_for(seed, 3)).trace for seed in {sized([14], soak=[14, 44, 64])}])"
     )
     traces = {
         subprocess.run(

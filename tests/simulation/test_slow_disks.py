@@ -11,7 +11,7 @@ from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import SimDisk, SimFile
 
-SEEDS = {1: campaign_size("SEALOG_SEEDS", 10, soak=150), 3: campaign_size("SEALOG_CLUSTER_SEEDS", 2, soak=40)}
+SEEDS = {1: campaign_size("SEALOG_SEEDS", 6, soak=150), 3: campaign_size("SEALOG_CLUSTER_SEEDS", 2, soak=40)}
 
 
 @pytest.mark.parametrize("nodes", SEEDS)

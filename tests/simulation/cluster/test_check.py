@@ -16,6 +16,7 @@ from storage.segment.files import delete_files
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, take_turns
 from tests.simulation.cluster.test_moves import written
+from tests.support.campaigns import sized
 from tests.support.sim.loop import SimScheduler
 
 
@@ -44,7 +45,7 @@ def test_healthy_data_directory_passes():
     assert "hard states of 7 Raft groups" in str(findings(disk)[0])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(2, soak=4)))
 def test_power_cut_is_not_reported_as_damage(seed):
     """The power is cut during elections, replica moves and transactions."""
     cluster = SimRanges(seed, snapshot_log_bytes=20_000)

@@ -23,7 +23,7 @@ from tests.simulation.cluster.harness.sim_compaction import (
     shown,
 )
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, topic_replicas
-from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN
+from tests.simulation.cluster.mutants.compaction_mutants import PLANTED, WITHIN, compacts_open_transactions
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim.node import SimNode
@@ -267,6 +267,34 @@ def test_last_values_survive_random_faults():
 )
 def test_planted_fault_is_detected(planted):
     must_be_found(run, planted.mutant, planted.first_seed, WITHIN)
+
+
+def abort_after_a_compaction(seed):
+    """An open transaction overwrites a committed key in a segment that is old enough to be compacted, and aborts."""
+    cluster, writer = world(seed, segment_ms=1000)
+    transactor = KeyedTransactor(cluster, "x", "t", [0], 2)
+    list(transactor.begin())
+    list(transactor.write(0, [b"x-0-committed"]))
+    list(transactor.end(True))
+    list(transactor.write(0, [b"x-0-aborted"]))
+    write(writer, 20)
+    cluster.advance(4000)
+    list(transactor.end(False))
+    write(writer, 20)
+    cluster.advance(4000)
+    for node, partition in partitions_at(cluster, 0):
+        assert rewritten(cluster, node)
+        values = [value.rstrip(b".") for _, key, value in shown(partition) if key == b"x#0"]
+        assert values == [b"x-0-committed"], f"node {node} lost the committed value"
+
+
+def test_open_transaction_does_not_supersede_a_committed_value():
+    abort_after_a_compaction(1)
+
+
+def test_planted_compaction_of_open_transactions_is_detected():
+    with compacts_open_transactions(), pytest.raises(AssertionError, match="lost the committed value"):
+        abort_after_a_compaction(1)
 
 
 def test_aborted_ranges_leave_with_their_batches_except_those_that_a_producer_may_retry():

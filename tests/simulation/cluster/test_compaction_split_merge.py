@@ -16,6 +16,7 @@ from tests.simulation.cluster.harness.sim_compaction import (
     is_mark,
     key_of,
     last_of,
+    run_with_joins,
     run_with_reshapes,
     shown,
     transacted,
@@ -30,7 +31,7 @@ from tests.simulation.cluster.mutants.compaction_mutants import (
     snapshot_keeps_old_ancestors,
 )
 from tests.simulation.detection import must_be_found
-from tests.support.campaigns import campaign_size
+from tests.support.campaigns import campaign_size, sized
 from wire.errors import ErrorCode
 
 SEEDS = range(3, 3 + campaign_size("SEALOG_COMPACTION_SEEDS", 5, soak=8))
@@ -289,7 +290,7 @@ SCENES = [deleted_while_one_was_away, open_beside, transactions_in_a_joined_segm
 
 
 @pytest.mark.parametrize("scene", SCENES, ids=lambda one: one.__name__)
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(sized(1, soak=3)))
 def test_scenario_passes_without_a_planted_fault(scene, seed):
     scene(seed)
 
@@ -319,4 +320,4 @@ def test_last_values_survive_random_faults_during_splits_and_merges():
 
 @pytest.mark.parametrize("planted", PLANTED_BESIDE_RESHAPES, ids=lambda one: one.mutant.__name__)
 def test_planted_fault_is_detected(planted):
-    must_be_found(run_with_reshapes, planted.mutant, planted.first_seed, WITHIN)
+    must_be_found(run_with_joins, planted.mutant, planted.first_seed, WITHIN)

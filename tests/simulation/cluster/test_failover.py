@@ -34,8 +34,8 @@ from txn.store import Delete
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_FAILOVER_SEEDS", 6, soak=120)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_FAILOVER_SEEDS", 3, soak=120)
+CHUNK = min(SEEDS, 6)
 NEVER_MS = 1e9
 
 

@@ -6,6 +6,7 @@ SEALOG_RECOVERY_SEEDS sets the number of random seeds.
 from __future__ import annotations
 
 import contextlib
+from functools import partial
 
 import pytest
 
@@ -24,6 +25,7 @@ from tests.simulation.cluster.harness.sim_recovery import (
     come_back,
     go_on_alone,
     lose_all_but,
+    random_groups,
     recovery_of,
     run,
 )
@@ -37,6 +39,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     read_committed,
 )
 from tests.simulation.cluster.mutants.recovery_mutants import (
+    LAGGING,
     PLANTED,
     WITHIN,
     accepts_messages_from_lost_nodes,
@@ -49,7 +52,7 @@ from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = range(campaign_size("SEALOG_RECOVERY_SEEDS", 3, soak=4))
+SEEDS = range(campaign_size("SEALOG_RECOVERY_SEEDS", 2, soak=4))
 
 
 def test_recovered_node_keeps_its_data_and_replicates_it_to_new_nodes():
@@ -165,7 +168,8 @@ def test_recovery_keeps_fully_replicated_data_and_transactions_stay_atomic(seed)
 
 @pytest.mark.parametrize("mutant", PLANTED, ids=lambda one: one.mutant.__name__)
 def test_planted_recovery_fault_is_detected(mutant):
-    must_be_found(run, mutant.mutant, mutant.first_seed, WITHIN)
+    behind = LAGGING.get(mutant.mutant, random_groups)
+    must_be_found(partial(run, behind=behind), mutant.mutant, mutant.first_seed, WITHIN)
 
 
 def alone_with_some_lost():

@@ -38,8 +38,8 @@ from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 6, soak=24)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_RANGES_TXN_SEEDS", 3, soak=24)
+CHUNK = 3
 
 
 @pytest.mark.parametrize("protocol", [1, 2])
@@ -246,9 +246,7 @@ def test_planted_abort_of_preparing_transactions_on_failover_is_detected():
 
 @pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
 def test_transactions_are_atomic_under_faults(first):
-    counts = add_up(live_through_faults, range(first, min(first + CHUNK, SEEDS)))
-    assert counts["committed"] > CHUNK
-    assert counts["aborted"] > CHUNK
+    add_up(live_through_faults, range(first, min(first + CHUNK, SEEDS)), committed=CHUNK, aborted=CHUNK)
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)

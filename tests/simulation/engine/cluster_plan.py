@@ -44,7 +44,7 @@ def draw_for(seed: int, nodes: int) -> Plan:
     rng = random.Random(f"{seed}/cluster")
     duration_ms = rng.choice((1_000, 2_000, 3_000))
     faults = [
-        Fault(rng.randrange(duration_ms), kind, _arguments(rng, kind, nodes), rng.randrange(nodes))
+        cluster_fault(rng, kind, nodes, rng.randrange(duration_ms))
         for kind in rng.choices(CLUSTER_FAULT_KINDS, k=rng.choice((1, 3, 5, 8)))
     ]
     if rng.random() < RESTLESS:
@@ -59,6 +59,11 @@ def draw_for(seed: int, nodes: int) -> Plan:
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         damage=False,
     )
+
+
+def cluster_fault(rng: random.Random, kind: str, nodes: int, at_ms: int) -> Fault:
+    """Draw the arguments of a fault, and the node that it hits."""
+    return Fault(at_ms, kind, _arguments(rng, kind, nodes), rng.randrange(nodes))
 
 
 def _arguments(rng: random.Random, kind: str, nodes: int) -> dict[str, Any]:

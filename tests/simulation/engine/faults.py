@@ -11,6 +11,7 @@ from tests.simulation.engine.machine import Machine, Refused
 from tests.simulation.engine.network import is_delivery
 from tests.simulation.engine.plan import Fault
 from tests.simulation.engine.world import World
+from tests.simulation.history import EndCalled
 
 
 class Nemesis:
@@ -94,6 +95,17 @@ class Nemesis:
         """Cut the power in the middle of a callback, after `changes` more disk changes."""
         machine.dies_by = "power"
         machine.disk.stop_after(changes)
+
+    async def _cuts_in_commits(self, machine: Machine) -> None:
+        """Until the run ends, cut the power shortly after a client has sent a commit."""
+        events = self.world.events
+        while not self.world.ending:
+            known = len(events)
+            await self.process.sleep(1)
+            if machine.serving and any(isinstance(one, EndCalled) and one.commit for one in events[known:]):
+                await self.process.sleep(self.random.uniform(0, machine.flush_ms))
+                if not self.world.ending:
+                    machine.die("power")
 
     async def _restart(self, machine: Machine, reboot: bool) -> None:
         if not machine.serving:

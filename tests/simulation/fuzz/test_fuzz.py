@@ -9,6 +9,7 @@ import pytest
 
 from tests.simulation.fuzz.target import KEPT, Seeded
 from tests.simulation.fuzz.targets import TARGETS
+from tests.support.campaigns import sized
 
 SEEDS = {
     "frames": 400,
@@ -31,6 +32,7 @@ SEEDS = {
     "raft-log": 500,
     "raft-hard-state": 4_000,
 }
+"""The seeds of a soak run. The default run takes a third of them."""
 
 
 @pytest.fixture(autouse=True)
@@ -42,7 +44,7 @@ def quiet() -> Iterator[None]:
 
 @pytest.mark.parametrize("name", [name for name in TARGETS if SEEDS[name]])
 def test_fuzzing_finds_no_failure(name: str) -> None:
-    for seed in range(SEEDS[name]):
+    for seed in range(SEEDS[name] // sized(3, soak=1)):
         TARGETS[name].run(seed)
 
 

@@ -15,6 +15,7 @@ from tests.simulation.model.oracle import Violation
 from tests.simulation.model.planted import PLANTED, Planted
 from tests.simulation.model.scenarios import LARGER, SCENARIOS
 from tests.simulation.model.world import Scenario
+from tests.support.campaigns import sized
 
 
 def exhaust(scenario: Scenario) -> None:
@@ -50,7 +51,7 @@ def test_a_search_that_is_cut_short_says_so() -> None:
     assert not explored.is_exhausted
 
 
-@pytest.mark.parametrize("name", ["sequences-v1"])
+@pytest.mark.parametrize("name", [sized("zombie-v1", soak="sequences-v1")])
 def test_equal_fingerprints_mean_equal_behaviour(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Several histories lead to most states of a process. It must not matter which of them is replayed."""
     expected = explore(SCENARIOS[name])

@@ -44,7 +44,7 @@ def run_chunk(first, voters):
         assert counts[what] > CHUNK // 10, (what, counts)
 
 
-@pytest.mark.parametrize("first", chunks(0, 60, soak=200))
+@pytest.mark.parametrize("first", chunks(0, 40, soak=200))
 def test_three_nodes_and_a_spare_survive_faults(first):
     run_chunk(first, 3)
 

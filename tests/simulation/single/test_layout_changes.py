@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from broker.config.broker_config import Limits
+from tests.support.campaigns import combinations
 from tests.support.sim.admin import run_iterations, send
 from tests.support.sim.internals import stored_count
 from tests.support.sim.layout import (
@@ -217,9 +218,8 @@ def test_the_power_cut_test_covers_the_whole_change(change: str) -> None:
     assert turns < TURNS - 2
 
 
-@pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
 @pytest.mark.parametrize("change", ["split", "merge"])
-@pytest.mark.parametrize("turn", range(TURNS))
+@pytest.mark.parametrize(("turn", "keep"), combinations(range(TURNS), ["none", "prefix", "sectors", "all"]))
 def test_a_power_cut_at_any_loop_iteration_leaves_the_old_layout_or_the_new(
     turn: int, change: str, keep: str
 ) -> None:

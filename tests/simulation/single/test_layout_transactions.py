@@ -12,6 +12,7 @@ from functools import cache
 
 import pytest
 
+from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.internals import stored_count
 from tests.support.sim.layout import (
@@ -200,17 +201,19 @@ def changes_of_the_disk() -> int:
 
 PARTS = 4
 """The number of slices per test. A kill loses less than a power cut, so it tries every eighth operation."""
+STRIDE = sized(5, soak=1)
+"""The default run tries every fifth of these crash points. An odd stride still meets every variant."""
 
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_kill_at_every_eighth_disk_operation(part: int) -> None:
-    for cut_at in range(1 + 8 * part, changes_of_the_disk() + 1, 8 * PARTS):
+    for cut_at in range(1 + 8 * part * STRIDE, changes_of_the_disk() + 1, 8 * PARTS * STRIDE):
         tell_of_a_kill(cut_at, v2=cut_at % 16 == 1, first_commits=cut_at % 64 < 32)
 
 
 @pytest.mark.parametrize("part", range(PARTS))
 def test_a_power_cut_at_every_disk_operation(part: int) -> None:
-    for cut_at in range(1 + part, changes_of_the_disk() + 1, PARTS):
+    for cut_at in range(1 + part * STRIDE, changes_of_the_disk() + 1, PARTS * STRIDE):
         keep = ("none", "sectors", "prefix", "all")[cut_at // PARTS % 4]
         tell_of_a_power_cut(cut_at, keep, v2=cut_at % 2 == 1, first_commits=cut_at % 4 < 2)
 

@@ -12,7 +12,7 @@ from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, SnapshotRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_leaderships, topic_ranges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
     Transactor,
@@ -86,10 +86,24 @@ def come_back(cluster, left, others):
     cluster.run_until(lambda: cluster.removed == set(gone))
 
 
-def lags(cluster, left, rng):
-    """Stop replication to node `left` in a random subset of the Raft groups."""
+def random_groups(cluster, left):
     groups = set(next(iter(cluster.members.values())).topics.ranges) | {METADATA_GROUP}
-    behind = {group for group in sorted(groups) if rng.random() < 0.4}
+    return {group for group in sorted(groups) if cluster.rng.random() < 0.4}
+
+
+def one_range(cluster, left):
+    """One of the topic's ranges, so that node `left` gets only a part of each transaction."""
+    member = cluster.members[left]
+    led = {one.number for one in topic_leaderships(member)}
+    return {min(set(topic_ranges(member)) - led)}
+
+
+def one_range_and_the_coordinators(cluster, left):
+    return one_range(cluster, left) | set(cluster.members[left].topics.shard_groups)
+
+
+def lags(cluster, left, behind):
+    """Stop replication to node `left` in the Raft groups `behind`."""
 
     def is_lost(node, number, message):
         is_log = isinstance(message, AppendRequest | SnapshotRequest)
@@ -98,8 +112,11 @@ def lags(cluster, left, rng):
     cluster.lost = is_lost
 
 
-def run(seed):
-    """Run one seed. Return how many transactions from the lagging period survived whole and how many were lost."""
+def run(seed, behind=random_groups):
+    """Run one seed. Return how many transactions from the lagging period survived whole and how many were lost.
+
+    `behind` chooses the Raft groups in which the survivor lags.
+    """
     cluster = SimRanges(seed)
     rng = cluster.rng
     cluster.create_topic("t", 6)
@@ -112,7 +129,7 @@ def run(seed):
     check(before, kept)
     marks = {one: (len(one.committed), len(one.aborted), len(one.unknown)) for one in before}
     left = rng.choice(cluster.names)
-    lags(cluster, left, rng)
+    lags(cluster, left, behind(cluster, left))
     # Transactions that are open at the power cut get no outcome and are not checked.
     take_turns(rng, before, rng.randint(1, 12))
     lose_all_but(cluster, left, rng.random())

@@ -26,8 +26,8 @@ from tests.support.fault_points import fault_point
 from txn import keys
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 3, soak=12)
-CHUNK = 3
+SEEDS = campaign_size("SEALOG_MERGE_SEEDS", 2, soak=12)
+CHUNK = 2
 
 # Placement decisions.
 

@@ -25,8 +25,8 @@ from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
 from tests.support.peer_messages import peer_message
 
-SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 6, soak=12)
-CHUNK = 6
+SEEDS = campaign_size("SEALOG_POLICY_SEEDS", 2, soak=12)
+CHUNK = 2
 
 POLICY = Policy(
     split_bytes_per_s=60e3,

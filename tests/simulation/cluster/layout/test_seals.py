@@ -28,8 +28,8 @@ from tests.support.fault_points import fault_point
 from tests.support.peer_messages import peer_message
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 3, soak=12)
-CHUNK = 3
+SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 2, soak=12)
+CHUNK = 2
 
 
 def world(seed, partitions=3, **config):

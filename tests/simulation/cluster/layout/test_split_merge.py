@@ -43,8 +43,8 @@ from txn.participant.participant import Participant
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
-SEEDS = campaign_size("SEALOG_SPLIT_MERGE_SEEDS", 3, soak=12)
-CHUNK = 3
+SEEDS = campaign_size("SEALOG_SPLIT_MERGE_SEEDS", 2, soak=12)
+CHUNK = 2
 
 
 def settled(cluster, count):

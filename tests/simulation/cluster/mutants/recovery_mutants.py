@@ -7,12 +7,18 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
+from functools import partial
 from unittest import mock
 
 from broker.app import fenced_nodes
 from broker.cli.offline.transaction_plan import Coordinators
 from broker.replicas.raft.hard_states import HardStateTable
-from tests.simulation.cluster.harness.sim_recovery import run
+from tests.simulation.cluster.harness.sim_recovery import (
+    one_range,
+    one_range_and_the_coordinators,
+    random_groups,
+    run,
+)
 from tests.simulation.detection import Planted, survey
 from tests.support.fault_points import fault_point
 
@@ -68,12 +74,19 @@ def metadata_is_not_updated() -> Iterator[None]:
 
 
 PLANTED = (
-    Planted(transactions_newer_than_the_coordinator_stay, 11),
-    Planted(partial_transactions_stay_committed, 1),
-    Planted(resolved_transactions_are_not_checked, 1),
+    Planted(transactions_newer_than_the_coordinator_stay, 2),
+    Planted(partial_transactions_stay_committed, 0),
+    Planted(resolved_transactions_are_not_checked, 0),
     Planted(old_records_count, 0),
     Planted(metadata_is_not_updated, 0),
 )
+LAGGING = {
+    transactions_newer_than_the_coordinator_stay: one_range_and_the_coordinators,
+    partial_transactions_stay_committed: one_range,
+    resolved_transactions_are_not_checked: one_range,
+}
+"""The Raft groups in which the survivor must lag for a fault to show."""
 
 if __name__ == "__main__":
-    survey(run, PLANTED, 40)
+    for planted in PLANTED:
+        survey(partial(run, behind=LAGGING.get(planted.mutant, random_groups)), [planted], 40)

@@ -14,6 +14,7 @@ import random
 import pytest
 
 from broker.config.broker_config import Limits
+from tests.support.campaigns import combinations
 from tests.support.sim.internals import open_transactions, stored_count
 from tests.support.sim.node import SimClient, SimNode, batch
 from tests.support.sim.producer import (
@@ -349,8 +350,7 @@ def test_producer_state_does_not_expire_during_an_open_transaction() -> None:
     assert read_all(world.client(), "t")[0] == [b"once"]
 
 
-@pytest.mark.parametrize("ending", ["", "kill", "cut_power"])
-@pytest.mark.parametrize("turns", range(12))
+@pytest.mark.parametrize(("turns", "ending"), combinations(range(12), ["", "kill", "cut_power"]))
 @both_protocols
 def test_offset_fetch_is_not_stale_after_a_lost_commit_response(v2: bool, turns: int, ending: str) -> None:
     """redpanda issue 9571: after a commit whose response was lost, the partition's next owner read the old offset.

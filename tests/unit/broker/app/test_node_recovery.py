@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.campaigns import combinations
 from tests.support.sim.admin import send
 from tests.support.sim.groups import Member
 from tests.support.sim.internals import open_transactions, stored_count
@@ -103,8 +104,7 @@ def test_retried_end_txn_gets_the_recorded_outcome_after_a_restart(v2: bool) -> 
     assert read_all(world.client(), "t", 0)[0] == [b"a"]
 
 
-@pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
-@pytest.mark.parametrize("cut_at", range(12))
+@pytest.mark.parametrize(("cut_at", "keep"), combinations(range(12), ["none", "prefix", "sectors", "all"]))
 @both_protocols
 def test_interrupted_commit_is_atomic_and_its_outcome_is_final(v2: bool, cut_at: int, keep: str) -> None:
     """Cuts the power at each event-loop iteration of an EndTxn. A retry never gets the opposite outcome."""

@@ -14,6 +14,7 @@ import pytest
 
 from broker.groups import GroupState, JoinResult, SyncResult
 from broker.groups.group import PENDING_BYTES, Group
+from tests.support.campaigns import sized
 from tests.unit.broker.groups.groups_world import GROUP, Call, FakeMember, World
 from wire.errors import ErrorCode
 
@@ -312,7 +313,7 @@ def silence(chaos: Chaos) -> None:
     check_books(world)
 
 
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(sized(50, soak=150)))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for _ in range(STEPS):

@@ -109,7 +109,15 @@ def test_deleted_value_is_removed_before_its_tombstone() -> None:
     assert (0, b"k1") not in last_values(reopened(child.disk, child))
 
 
-@pytest.mark.parametrize("keep", ["none", "all", "random", "sectors"])
+@pytest.mark.parametrize(
+    "keep",
+    [
+        "none",
+        "random",
+        pytest.param("all", marks=pytest.mark.soak),
+        pytest.param("sectors", marks=pytest.mark.soak),
+    ],
+)
 def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -> None:
     whole = child_of(retired(), 0)
     before, old = shape(whole.replica), records(whole.replica)
@@ -417,7 +425,15 @@ def test_joined_segment_replaces_its_parts() -> None:
     assert whole_shape(again) == before
 
 
-@pytest.mark.parametrize("keep", ["none", "all", "random", "sectors"])
+@pytest.mark.parametrize(
+    "keep",
+    [
+        "none",
+        "random",
+        pytest.param("all", marks=pytest.mark.soak),
+        pytest.param("sectors", marks=pytest.mark.soak),
+    ],
+)
 def test_crash_during_a_join_leaves_the_parts_or_the_joined_segment(keep: str) -> None:
     before = whole_shape(small().replica)
     seen = {3: 0, 5: 0}

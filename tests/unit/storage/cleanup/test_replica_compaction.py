@@ -121,7 +121,15 @@ def test_compacted_replica_still_works_as_a_raft_log() -> None:
     assert shape(reopened(chain.disk)) == before
 
 
-@pytest.mark.parametrize("keep", ["none", "all", "random", "sectors"])
+@pytest.mark.parametrize(
+    "keep",
+    [
+        "none",
+        "random",
+        pytest.param("all", marks=pytest.mark.soak),
+        pytest.param("sectors", marks=pytest.mark.soak),
+    ],
+)
 def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -> None:
     whole = KeyedChain()
     before, old = shape(whole.replica), records(whole.replica)

@@ -42,7 +42,7 @@ from tests.unit.storage.replica_model import (
 )
 from wire.errors import ErrorCode, KafkaError
 
-SEEDS = campaign_size("SEALOG_REPLICA_SEEDS", 100, soak=200)
+SEEDS = campaign_size("SEALOG_REPLICA_SEEDS", 40, soak=200)
 
 
 class Rig:

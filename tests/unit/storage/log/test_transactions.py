@@ -25,6 +25,7 @@ from storage.segment.payloads import (
     encode_transaction_entry,
     is_batch,
 )
+from tests.support.campaigns import sized
 from tests.support.fault_points import FaultPoint, fault_point
 from tests.unit.storage.range_model import SMALL, Owner
 from tests.unit.storage.replica_chains import Chain, content
@@ -172,7 +173,7 @@ def test_revoked_batches_stay_aborted_after_a_restart() -> None:
 
 def run_worlds() -> Counter[str]:
     counts: Counter[str] = Counter()
-    for seed in range(12):
+    for seed in range(sized(6, soak=12)):
         world = TransactionWorld(seed)
         world.run(200)
         counts += world.counts

@@ -13,13 +13,14 @@ from collections.abc import Callable
 import pytest
 
 from storage.segment.format import segment_name
+from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut
 from tests.unit.storage.range_model import DIRECTORY, SMALL, Crashes, Owner
 
 LIVES = 5
 
 
-@pytest.mark.parametrize("block", range(5))
+@pytest.mark.parametrize("block", range(sized(2, soak=5)))
 def test_log_survives_many_crashes(block: int) -> None:
     met = Crashes()
     for seed in range(block * 16, block * 16 + 16):
@@ -177,7 +178,7 @@ def test_power_cut_at_every_change_of_a_seal() -> None:
         stopped.disk.stop_after(cut)
         with pytest.raises(PowerCut):
             seal_beside_appends(stopped)
-        for seed in range(24):
+        for seed in range(sized(6, soak=24)):
             owner = stopped.fork(seed)
             owner.power_cut(seed, keep="sectors" if seed else "all")
             owner.recover()
@@ -280,7 +281,7 @@ def test_power_cut_at_every_change_of_a_recovery(script: Callable[[Owner], None]
         stopped.disk.stop_after(cut)
         with pytest.raises(PowerCut):
             recover_and_seal(stopped)
-        for seed in range(64):
+        for seed in range(sized(10, soak=64)):
             owner = stopped.fork(seed)
             owner.power_cut(seed, keep=("none", "all")[seed] if seed < 2 else "sectors")
             owner.recover()

@@ -9,11 +9,14 @@ import random
 
 import pytest
 
+from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut
 from tests.unit.txn.store.metastore_model import Pair, random_ops
 from txn.store import Put
 
 BATCHES = 80
+STRIDE = sized(3, soak=1)
+"""The default run takes every third crash point of the variations on the first test."""
 
 
 def serve(pair: Pair, seed: int) -> None:
@@ -60,7 +63,7 @@ def apply_more_batches(pair: Pair, seed: int) -> None:
     pair.open()
 
 
-@pytest.mark.parametrize("part", range(4))
+@pytest.mark.parametrize("part", range(sized(1, soak=4)))
 def test_power_cut_at_every_disk_operation(part: int) -> None:
     seed = part
     for at in range(1, count_changes(seed) + 1):
@@ -77,7 +80,7 @@ def test_power_cut_at_every_disk_operation(part: int) -> None:
 @pytest.mark.parametrize("keep", ["none", "all", "prefix", "sectors"])
 def test_power_cut_with_one_kind_of_loss(keep: str) -> None:
     seed = 9
-    for at in range(1, count_changes(seed) + 1, 2):
+    for at in range(1, count_changes(seed) + 1, 2 * STRIDE):
         pair = Pair(seed)
         pair.disk.stop_after(at)
         with pytest.raises(PowerCut):
@@ -90,7 +93,7 @@ def test_power_cut_with_a_log_of_several_files() -> None:
     """Snapshots fail, so log files accumulate."""
     seed = 7
     most = 0
-    for at in range(1, count_changes(seed, snapshots_fail=True) + 1, 2):
+    for at in range(1, count_changes(seed, snapshots_fail=True) + 1, 2 * STRIDE):
         pair = begin(seed, snapshots_fail=True)
         pair.disk.stop_after(at)
         with pytest.raises(PowerCut):
@@ -106,7 +109,7 @@ def test_power_cut_with_a_log_of_several_files() -> None:
 def test_a_power_cut_at_every_operation_of_the_recovery(killed: bool) -> None:
     seed = 5
     recoveries = 0
-    for at in range(1, count_changes(seed) + 1, 7):
+    for at in range(1, count_changes(seed) + 1, 7 * STRIDE):
         for second in range(1, 40):
             pair = Pair(seed)
             pair.disk.stop_after(at)
@@ -125,13 +128,13 @@ def test_a_power_cut_at_every_operation_of_the_recovery(killed: bool) -> None:
                 recoveries += 1
             else:
                 break
-    assert recoveries > 100
+    assert recoveries > 100 // STRIDE
 
 
 def test_a_killed_process_loses_nothing_durable_not_even_to_a_later_power_cut() -> None:
     """Recovery flushes what the killed process wrote and renamed before it relies on it."""
     seed = 6
-    for at in range(1, count_changes(seed) + 1):
+    for at in range(1, count_changes(seed) + 1, STRIDE):
         pair = Pair(seed)
         pair.disk.stop_after(at)
         with pytest.raises(PowerCut):

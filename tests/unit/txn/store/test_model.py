@@ -8,6 +8,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
+from tests.support.campaigns import sized
 from tests.unit.txn.store.metastore_model import KEYS, Mirror, Pair, random_ops
 
 seeds = st.integers(0, 2**32 - 1)
@@ -70,6 +71,9 @@ class StoreMachine(RuleBasedStateMachine):
 
 
 StoreMachine.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=list(HealthCheck)
+    max_examples=sized(25, soak=60),
+    stateful_step_count=40,
+    deadline=None,
+    suppress_health_check=list(HealthCheck),
 )
 TestStoreAgainstModel = StoreMachine.TestCase

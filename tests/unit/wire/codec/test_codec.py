@@ -13,6 +13,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import wire
+from tests.support.campaigns import sized
 from tests.unit.wire.strategies import entities, served_versions
 from wire.apis import APIS, ApiKey
 from wire.codec import (
@@ -30,7 +31,7 @@ from wire.codec.schema import message_class, message_module
 from wire.connection import Connection
 from wire.errors import ErrorCode
 
-ALL_VERSIONS = settings(max_examples=200, suppress_health_check=[HealthCheck.too_slow])
+ALL_VERSIONS = settings(max_examples=sized(100, soak=200), suppress_health_check=[HealthCheck.too_slow])
 
 
 @given(st.data())

@@ -15,6 +15,7 @@ from kio.schema.describe_topic_partitions.v0.request import (
     TopicRequest,
 )
 
+from tests.support.campaigns import sized
 from tests.unit.wire.strategies import entities, kio_bytes, kio_response, served_versions
 from wire.apis import ApiKey
 from wire.codec import encode_response, respond
@@ -31,7 +32,7 @@ def written(message: Any) -> bytes:
 
 
 @given(st.data())
-@settings(max_examples=500, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(150, soak=500), suppress_health_check=[HealthCheck.too_slow])
 def test_byte_for_byte(data: st.DataObject) -> None:
     api_key, version = data.draw(st.sampled_from(served_versions()))
     kind = data.draw(st.sampled_from(["request", "response"]))

@@ -80,7 +80,15 @@ def test_repeated_growth_with_segment_rolls_in_every_range() -> None:
     assert all(finding.status == "ok" for finding in check_directory(world.disk))
 
 
-@pytest.mark.parametrize("ending", ["kill", "cut_power-none", "cut_power-prefix", "cut_power-all"])
+@pytest.mark.parametrize(
+    "ending",
+    [
+        "kill",
+        "cut_power-prefix",
+        pytest.param("cut_power-none", marks=pytest.mark.soak),
+        pytest.param("cut_power-all", marks=pytest.mark.soak),
+    ],
+)
 def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
     """Kills the process or cuts the power at each event-loop iteration, from the request until after its response."""
     kind, _, keep = ending.partition("-")

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.campaigns import sized
 from tests.support.sim.admin import run_iterations
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
@@ -119,7 +120,7 @@ def check(world: SimNode, workers: list[Worker]) -> None:
             assert [value for value in values if value.startswith(b"%d:" % worker.number)] == expected
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(sized(4, soak=12)))
 def test_each_number_is_processed_exactly_once(seed: int) -> None:
     random_ = random.Random(seed)
     world = SimNode(seed=seed, flush_delay_ms=2.0, flush_linger_ms=random_.choice([1, 20, 500]))

@@ -378,7 +378,7 @@ def silence(chaos: Chaos) -> None:
     check_books(chaos)
 
 
-@pytest.mark.parametrize("seed", range(campaign_size("SEALOG_GROUP_SEEDS", 40, soak=200)))
+@pytest.mark.parametrize("seed", range(campaign_size("SEALOG_GROUP_SEEDS", 12, soak=200)))
 def test_invariants_hold_under_random_faults(seed: int) -> None:
     chaos = Chaos(seed)
     for _ in range(STEPS):

@@ -10,6 +10,7 @@ import pytest
 
 from broker.config.broker_config import Limits
 from storage.segment.format import segment_name
+from tests.support.campaigns import combinations, sized
 from tests.support.sim.admin import run_iterations
 from tests.support.sim.layout import (
     replicas,
@@ -284,8 +285,7 @@ def test_the_power_cut_test_covers_the_whole_compaction() -> None:
     assert turns < TURNS - 2
 
 
-@pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
-@pytest.mark.parametrize("turn", range(TURNS))
+@pytest.mark.parametrize(("turn", "keep"), combinations(range(TURNS), ["none", "prefix", "sectors", "all"]))
 def test_a_power_cut_at_every_loop_iteration_of_a_compaction(turn: int, keep: str) -> None:
     world = world_that_compacts()
     expected = {6 + key: (b"%d" % key, b"2") for key in range(3)}
@@ -330,7 +330,7 @@ def test_a_replaced_file_that_cannot_be_removed_is_tried_again() -> None:
     assert segment_paths(world) == segments_in_use(world)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", range(sized(3, soak=10)))
 def test_random_writes_transactions_layout_changes_and_crashes(seed: int) -> None:
     """After every step, a reader sees the last committed value of every key."""
     rng = random.Random(seed)

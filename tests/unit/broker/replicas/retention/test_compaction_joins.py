@@ -7,6 +7,7 @@ from contextlib import suppress
 from storage.cleanup.compaction import JOIN_AT_LEAST
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
+from tests.support.campaigns import sized
 from tests.support.sim.admin import delete_records, run_iterations
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.internals import stored_count
@@ -153,8 +154,8 @@ def world_generation(world: SimNode, segment_id: int) -> int:
 
 
 def test_a_power_cut_at_every_disk_operation() -> None:
-    cuts = 0
-    for change in range(1, 400):
+    cuts, stride = 0, sized(3, soak=1)
+    for change in range(1, 400, stride):
         world = world_with_topic()
         write_segments(world)
         world.scheduler.advance(4_000)
@@ -179,7 +180,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         if over:
             break
         cuts += 1
-    assert cuts >= 20
+    assert cuts >= 20 // stride
 
 
 def test_a_shared_parent_is_joined_with_its_predecessor() -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 import pytest
 
 from storage.segment.format import sidecar_path
+from tests.support.campaigns import combinations
 from tests.support.sim.admin import (
     APPEND,
     BROKER,
@@ -243,8 +244,7 @@ def test_the_crash_tests_cover_the_whole_deletion() -> None:
     assert turns < TURNS - 2
 
 
-@pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
-@pytest.mark.parametrize("turn", range(TURNS))
+@pytest.mark.parametrize(("turn", "keep"), combinations(range(TURNS), ["none", "prefix", "sectors", "all"]))
 def test_a_power_cut_at_every_loop_iteration(turn: int, keep: str) -> None:
     world = world_that_begins_to_delete()
     run_iterations(world, turn)

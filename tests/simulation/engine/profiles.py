@@ -1,0 +1,68 @@
+"""Plans that aim at one rare event, so that a test reaches it within a few seeds whatever the broker's timing."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+from dataclasses import replace
+
+from tests.simulation.engine.cluster_plan import cluster_fault, draw_for
+from tests.simulation.engine.plan import ActorSpec, Fault, Plan, draw_plan
+
+
+def cuts_during_commits(seed: int) -> Plan:
+    """A single broker loses power during commits whose records are not flushed yet."""
+    plan = draw_plan(seed)
+    writer = {"topic": "shared", "v2": seed % 2 == 0, "every_ms": 1, "think_ms": 0, "zombies": 0.0}
+    return replace(
+        plan,
+        duration_ms=4_000,
+        flush_ms=2.0,
+        latency_ms=0.2,
+        settings=plan.settings | {"flush_linger_ms": 100, "segment_bytes": 1 << 20},
+        topics={"shared": (2, {})},
+        actors=tuple(ActorSpec("writer", f"w{number}", writer) for number in range(2)),
+        faults=(Fault(0, "cuts_in_commits"),),
+        damage=False,
+    )
+
+
+def lost_responses(seed: int) -> Plan:
+    """The connections of a single broker are reset while idempotent producers wait for responses."""
+    producer = {"topic": "shared", "every_ms": 10}
+    return replace(
+        draw_plan(seed),
+        duration_ms=300,
+        latency_ms=5.0,
+        topics={"shared": (2, {})},
+        actors=tuple(ActorSpec("idempotent", f"i{number}", producer) for number in range(3)),
+        faults=tuple(Fault(at_ms, "reset") for at_ms in range(50, 300, 40)),
+        damage=False,
+    )
+
+
+def blackout(seed: int, nodes: int, later_faults: Iterable[str] = ()) -> Plan:
+    """All nodes lose power while slow producers have open transactions with unflushed writes.
+
+    Args:
+        later_faults: Kinds of faults that follow once the cluster is back.
+    """
+    rng = random.Random(f"{seed}/blackout")
+    plan = draw_for(seed, nodes)
+    writer = {"topic": "shared", "every_ms": 10, "think_ms": 200, "zombies": 0.05}
+    later = [cluster_fault(rng, kind, nodes, rng.randrange(2_000, 2_500)) for kind in later_faults]
+    return replace(
+        plan,
+        duration_ms=2_500,
+        latency_ms=1.0,
+        settings=plan.settings | {"flush_linger_ms": 100},
+        topics={"shared": (2, {})},
+        actors=(
+            *(ActorSpec("writer", f"w{number}", writer | {"v2": number % 2 == 0}) for number in range(8)),
+            ActorSpec("reader", "reader", {"topic": "shared", "every_ms": 100}),
+            ActorSpec("offset lister", "lister", {"topics": ["shared"], "every_ms": 100}),
+            ActorSpec("layout", "layout", {"topics": ["shared"], "every_ms": 1_000}),
+        ),
+        faults=(Fault(800, "blackout"), *sorted(later, key=lambda fault: fault.at_ms)),
+        damage=False,
+    )
