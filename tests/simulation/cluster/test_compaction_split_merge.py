@@ -16,7 +16,6 @@ from tests.simulation.cluster.harness.sim_compaction import (
     is_mark,
     key_of,
     last_of,
-    run_with_joins,
     run_with_reshapes,
     shown,
     transacted,
@@ -26,8 +25,7 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges, topic_ranges,
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import Transactor
 from tests.simulation.cluster.mutants.compaction_mutants import (
-    PLANTED_BESIDE_RESHAPES,
-    WITHIN,
+    keeps_replaced_segments_at_startup,
     snapshot_keeps_old_ancestors,
 )
 from tests.simulation.detection import must_be_found
@@ -286,7 +284,27 @@ def transactions_in_a_joined_segment(seed):
         cluster.whole()
 
 
-SCENES = [deleted_while_one_was_away, open_beside, transactions_in_a_joined_segment]
+def restart_before_the_parts_are_removed(seed):
+    """Compaction joins segments, but their old files are still there at the next start."""
+    cluster, writers = world(seed, partitions=1, segment_bytes=1 << 16, segment_ms=1000)
+    for disk in cluster.disks.values():
+        disk.fail("remove", ".seg", times=1_000)
+    for _ in range(8):
+        write(writers, 5)
+        cluster.advance(3000)
+    for node in cluster.names:
+        (replica,) = replicas(cluster, node)
+        assert len(replica.segments) < 8, "segments were joined"
+    restart(cluster)
+    check(cluster, writers)
+
+
+SCENES = [
+    deleted_while_one_was_away,
+    open_beside,
+    transactions_in_a_joined_segment,
+    restart_before_the_parts_are_removed,
+]
 
 
 @pytest.mark.parametrize("scene", SCENES, ids=lambda one: one.__name__)
@@ -299,6 +317,7 @@ def test_scenario_passes_without_a_planted_fault(scene, seed):
     ("scene", "mutant"),
     [
         (deleted_while_one_was_away, snapshot_keeps_old_ancestors),
+        (restart_before_the_parts_are_removed, keeps_replaced_segments_at_startup),
     ],
     ids=lambda one: one.__name__,
 )
@@ -316,8 +335,3 @@ def test_last_values_survive_random_faults_during_splits_and_merges():
         assert len(counts) < 3 * len(SEEDS), rare
         counts.append(run_with_reshapes(SEEDS.start + len(counts)))
     assert all(one.records for one in counts)
-
-
-@pytest.mark.parametrize("planted", PLANTED_BESIDE_RESHAPES, ids=lambda one: one.mutant.__name__)
-def test_planted_fault_is_detected(planted):
-    must_be_found(run_with_joins, planted.mutant, planted.first_seed, WITHIN)

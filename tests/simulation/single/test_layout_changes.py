@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.support.campaigns import combinations
+from tests.support.campaigns import combinations, sized
 from tests.support.sim.admin import run_iterations, send
 from tests.support.sim.internals import stored_count
 from tests.support.sim.layout import (
@@ -376,7 +376,7 @@ def changes(world: SimNode, rng: random.Random) -> Iterator[Change]:
             yield start_seal(world, rng.randrange(PARTITIONS))
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(sized(4, soak=12)))
 def test_two_hundred_random_changes_under_load_with_crashes(seed: int) -> None:
     rng = random.Random(seed)
     world = world_with_topic(seed=seed, flush_delay_ms=rng.choice((0.1, 2.0)))

@@ -242,11 +242,6 @@ def run_with_reshapes(seed):
     return run(seed, reshapes=True)
 
 
-def run_with_joins(number):
-    """Like `run_with_reshapes`, but count only the seeds in which compaction joins segments."""
-    return run_with_reshapes(4 * number + 3)
-
-
 def run(seed, steps=STEPS, *, reshapes=False):
     settings = dict(SETTINGS)
     if seed % 3 == 2:

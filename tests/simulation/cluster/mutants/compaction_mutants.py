@@ -16,7 +16,7 @@ from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.range_chain import RangeChain
 from storage.segment.format import HeaderBlock
-from tests.simulation.cluster.harness.sim_compaction import run, run_with_joins
+from tests.simulation.cluster.harness.sim_compaction import run
 from tests.simulation.detection import Planted, survey
 from tests.support.fault_points import fault_point
 
@@ -148,10 +148,8 @@ PLANTED = [
     Planted(publishes_only_the_last_file, 0),
     Planted(snapshot_omits_compacted_names, 0, slow=True),
 ]
-PLANTED_BESIDE_RESHAPES = [Planted(keeps_replaced_segments_at_startup, 1)]
-"""Detected in runs with splits, merges and joined segments. The remaining faults have dedicated tests."""
+"""The remaining faults have dedicated tests."""
 
 
 if __name__ == "__main__":
     survey(run, PLANTED, int(sys.argv[1]))
-    survey(run_with_joins, PLANTED_BESIDE_RESHAPES, int(sys.argv[1]))
