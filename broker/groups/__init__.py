@@ -11,7 +11,6 @@ from broker.groups.config import GroupConfig
 from broker.groups.consumer.config import ConsumerConfig, MigrationPolicy
 from broker.groups.consumer.group import GroupChange
 from broker.groups.consumer.messages import (
-    ConsumerGroupDescription,
     ConsumerMemberDescription,
     HeartbeatRequest,
     HeartbeatResult,
@@ -21,30 +20,23 @@ from broker.groups.coordinator import GroupCoordinator
 from broker.groups.groups import Groups
 from broker.groups.messages import (
     CLASSIC_TYPE,
-    CONSUMER_TYPE,
     GroupDescription,
     GroupOverview,
-    JoinedMember,
     JoinRequest,
     JoinResult,
     LeaveRequest,
     LeaveResult,
     LeavingMember,
-    LeftMember,
-    MemberDescription,
     SyncRequest,
     SyncResult,
 )
-from broker.groups.rebalance import Store
 from broker.groups.record import BadGroupRecord, GroupRecord
 from broker.groups.states import ConsumerGroupState, GroupState
 
 __all__ = (
     "CLASSIC_TYPE",
-    "CONSUMER_TYPE",
     "BadGroupRecord",
     "ConsumerConfig",
-    "ConsumerGroupDescription",
     "ConsumerGroupState",
     "ConsumerMemberDescription",
     "GroupChange",
@@ -59,14 +51,10 @@ __all__ = (
     "HeartbeatResult",
     "JoinRequest",
     "JoinResult",
-    "JoinedMember",
     "LeaveRequest",
     "LeaveResult",
     "LeavingMember",
-    "LeftMember",
-    "MemberDescription",
     "MigrationPolicy",
-    "Store",
     "StoredGroup",
     "SyncRequest",
     "SyncResult",

@@ -14,12 +14,13 @@ from typing import Any, Final, Protocol, TypeVar
 from typing_extensions import Buffer
 
 from broker.config.broker_config import BrokerConfig
+from broker.groups.consumer.topics import TopicSource
 from broker.net.call import Call, Steps
 from broker.security.access import AccessControl
 from broker.security.audit import MAX_TEXT_CHARS, AuditBudgetExceeded, loggable
 from broker.security.permissions import Rule, screen
 from broker.security.quotas import QuotaKind
-from broker.security.screening import ITEM_COST_US, Amendment, KnownTopics, Screening, amended
+from broker.security.screening import ITEM_COST_US, Amendment, Screening, amended
 from broker.security.visibility import Visibility
 from storage.io.clock import Scheduler
 from wire import codec
@@ -54,7 +55,7 @@ class GuardedNode(Protocol):
     def scheduler(self) -> Scheduler: ...
 
     @property
-    def topics(self) -> KnownTopics: ...
+    def topics(self) -> TopicSource: ...
 
     @property
     def access(self) -> AccessControl: ...

@@ -19,6 +19,7 @@ from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.moves import has_majority, is_done, next_change
 from broker.peers.ranges import MembershipQuery, NotAMember
 from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.leadership_transfer import best_target
 from broker.replicas.manager import ReplicaManager
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
@@ -152,31 +153,17 @@ class ReplicaReassigner:
             return True
         change = next_change(goal, raft.membership)
         assert change is not None
-        if change == Change(Step.REMOVE, self._node_id):
-            self._transfer_leadership_away(hosted)
-            return False
         voters = raft.membership.voters
+        if change == Change(Step.REMOVE, self._node_id):
+            staying = set(goal).intersection(self._live_nodes())
+            if (target := best_target(group, voters - staying)) is not None:
+                self._transfer_leadership(hosted.number, target)
+            return False
         after = voters | {change.node} if change.step is Step.PROMOTE else voters - {change.node}
         if change.step is Step.ADD_LEARNER or has_majority(after, self._live_nodes()):
             group.change_members(change, lambda error: None)
             log.info("range group %d: %s node %d", hosted.number, change.step.value, change.node)
         return False
-
-    def _transfer_leadership_away(self, hosted: HostedReplica) -> None:
-        """Transfer the leadership to the live, staying voter with the longest log."""
-        assert hosted.range is not None
-        group = hosted.range.group
-        assert group is not None
-        if group.raft.leadership is None:
-            return
-        live_nodes = self._live_nodes()
-        able = [
-            (progress.match, node)
-            for node, progress in group.raft.leadership.progress.items()
-            if node in group.raft.membership.voters and node in live_nodes and node in hosted.record.goal
-        ]
-        if able:
-            self._transfer_leadership(hosted.number, max(able)[1])
 
     def _on_membership_query(self, peer: int, query: MembershipQuery) -> None:
         hosted = self._replica_manager.hosted.get(query.group)

@@ -7,13 +7,12 @@ except that Fetch authorizes its own topics.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator
 from dataclasses import dataclass, replace
 from types import GeneratorType
-from typing import Any, Final, NamedTuple, Protocol
-from uuid import UUID
+from typing import Any, Final, NamedTuple
 
-from broker.metadata.topic import TopicView
+from broker.groups.consumer.topics import TopicSource
 from broker.security.access import AccessControl
 from broker.security.caller import Caller
 from wire import codec
@@ -48,20 +47,12 @@ class Amendment(NamedTuple):
     """Returns the replacement. None drops an item. For large items it can be a generator that yields its cost."""
 
 
-class KnownTopics(Protocol):
-    def __iter__(self) -> Iterator[TopicView]: ...
-
-    def get(self, name: str) -> TopicView | None: ...
-
-    def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
-
-
 @dataclass(slots=True)
 class Screening:
     """One request on its way through the checks of its API."""
 
     access: AccessControl
-    topics: KnownTopics
+    topics: TopicSource
     auto_creates_topics: bool
     caller: Caller
     api_key: int

@@ -19,10 +19,8 @@ METADATA_TOPIC: Final = "__cluster_metadata"
 def handle(node: Controller, call: Call, request: DescribeQuorumRequest) -> None:
     """As in Kafka, a request must name partition 0 of `METADATA_TOPIC` and nothing else."""
     topics = request.topics
-    if len(topics) != 1 or topics[0].topic_name != METADATA_TOPIC:
-        _refuse(call, request)
-        return
-    if len(topics[0].partitions) != 1 or topics[0].partitions[0].partition_index != 0:
+    named = topics[0].partitions if len(topics) == 1 and topics[0].topic_name == METADATA_TOPIC else ()
+    if len(named) != 1 or named[0].partition_index != 0:
         _refuse(call, request)
         return
     quorum = node.cluster.quorum()

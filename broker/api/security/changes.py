@@ -9,9 +9,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
+from broker.api.waits import result_of
 from broker.controller.controller import Controller
 from broker.net.call import Call, Steps
-from broker.net.pacing import Step
 from txn.store import Op, StoreFailed
 from wire import codec
 from wire.errors import ErrorCode, KafkaError
@@ -41,18 +41,9 @@ def answer_when_durable(
 
     This waits even if the request wrote nothing: an earlier request for the same change may not be durable yet.
     """
-    errors: list[Exception | None] = []
-
-    def wait(resume: Step) -> None:
-        def durable(error: Exception | None) -> None:
-            errors.append(error)
-            resume()
-
-        node.store.when_durable(node.store.lsn, durable)
-
-    yield wait
-    if errors[0] is not None:
-        failed = result(_storage_error(errors[0]))
+    error = yield from result_of(partial(node.store.when_durable, node.store.lsn))
+    if error is not None:
+        failed = result(_storage_error(error))
         results = [one if one.get("error_code") else one | failed for one in results]
     answer(call, field, results)
 

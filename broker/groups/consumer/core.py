@@ -14,10 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
-from typing import Final, Protocol, TypeAlias, TypeVar
+from typing import Final, TypeAlias, TypeVar
 from uuid import UUID
 
-from broker.groups.config import GroupConfig
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
 from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.group import ConsumerGroup, GroupChange, SharedAccounting, Timers, Write
@@ -25,9 +24,7 @@ from broker.groups.consumer.member import Member, MemberState, Partitions, Patte
 from broker.groups.consumer.reconcile import reconcile
 from broker.groups.consumer.record import make_change
 from broker.groups.consumer.topics import TopicAccess, TopicPatterns, TopicSource, topics_hash
-from broker.groups.deadlines import Deadlines
-from broker.groups.group import Budget
-from broker.groups.outbox import Outbox
+from broker.groups.rebalance import Rebalancer
 from broker.groups.record import GroupRecord
 from wire.errors import ErrorCode, KafkaError
 
@@ -47,31 +44,13 @@ MS_PER_MEMBER: Final = 5
 Answer = TypeVar("Answer")
 
 
-class Shared(Protocol):
-    """State shared with the classic coordinator."""
-
-    @property
-    def config(self) -> GroupConfig: ...
-
-    @property
-    def outbox(self) -> Outbox: ...
-
-    @property
-    def deadlines(self) -> Deadlines: ...
-
-    @property
-    def budget(self) -> Budget: ...
-
-    now_ms: int
-
-
 class Core:
     """Holds all KIP-848 groups. Call methods that can send a response inside the shared `Outbox` context."""
 
     def __init__(
         self,
         config: ConsumerConfig,
-        shared: Shared,
+        shared: Rebalancer,
         topics: TopicSource,
         access: TopicAccess,
         store: ChangeStore,

@@ -6,28 +6,18 @@ reflect the current topics, and each topic is matched against each pattern only 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sized
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Final, Protocol
 from uuid import UUID
 
 from broker.groups.patterns import compile_pattern
 from broker.groups.usage import Elsewhere, GroupUsage
+from broker.metadata.topic import TopicView
 from wire.errors import ErrorCode, KafkaError
 
 MAX_PATTERNS: Final = 10_000
 """Maximum number of patterns on a node. Equal patterns in one shard count once."""
-
-
-class TopicInfo(Protocol):
-    @property
-    def name(self) -> str: ...
-
-    @property
-    def id(self) -> UUID: ...
-
-    @property
-    def partitions(self) -> Sized: ...
 
 
 class TopicSource(Protocol):
@@ -38,11 +28,11 @@ class TopicSource(Protocol):
         """A counter that increases whenever a topic is created, deleted or given more partitions."""
         ...
 
-    def get(self, name: str) -> TopicInfo | None: ...
+    def get(self, name: str) -> TopicView | None: ...
 
-    def get_by_id(self, topic_id: UUID | None) -> TopicInfo | None: ...
+    def get_by_id(self, topic_id: UUID | None) -> TopicView | None: ...
 
-    def __iter__(self) -> Iterator[TopicInfo]: ...
+    def __iter__(self) -> Iterator[TopicView]: ...
 
 
 class TopicAccess(Protocol):

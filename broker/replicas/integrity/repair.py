@@ -242,8 +242,7 @@ class ReplicaRepair:
                         )
                     )
                     return
-            active = replica.active.numbering
-            if active is not None and active.first_index <= asked_at + 1:
+            if replica.active.numbering.first_index <= asked_at + 1:
                 replica.roll()
             await sleep(self._scheduler, POLL_MS)
         respond(None)
