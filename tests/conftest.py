@@ -13,7 +13,9 @@ from tests.system.clients.feature_run import FeatureRun
 # A deadline or the too_slow health check would measure the load of the machine, not the correctness of the code.
 settings.register_profile("soak", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # The default run is reproducible, so that it fails only because of a change. The soak run looks for new inputs.
-settings.register_profile("default-run", settings.get_profile("soak"), derandomize=True, database=None)
+settings.register_profile(
+    "default-run", settings.get_profile("soak"), derandomize=True, database=None, max_examples=50
+)
 
 
 class FromWorkers:

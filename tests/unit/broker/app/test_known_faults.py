@@ -14,7 +14,7 @@ import random
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.support.campaigns import combinations
+from tests.support.campaigns import combinations, sized
 from tests.support.sim.internals import open_transactions, stored_count
 from tests.support.sim.node import SimClient, SimNode, batch
 from tests.support.sim.producer import (
@@ -419,7 +419,7 @@ def test_producer_ids_use_bounded_memory() -> None:
 
 
 @endings
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(sized(1, soak=4)))
 def test_reader_reaches_the_end_from_every_offset(seed: int, ending: str) -> None:
     """From every offset a reader reaches the end offset, which equals the number of committed and aborted records.
 

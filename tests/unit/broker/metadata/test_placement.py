@@ -22,6 +22,7 @@ from broker.metadata.placement import (
     place,
 )
 from broker.metadata.placement_forecast import forecast
+from tests.support.campaigns import sized
 
 LATE_MS = 1_000_000
 POLICY = Policy()
@@ -278,7 +279,7 @@ def settle(views, made, policy):
     raise AssertionError("the moves do not converge")
 
 
-@settings(max_examples=150)
+@settings(max_examples=sized(60, soak=150))
 @given(clusters())
 def test_moves_converge_to_a_valid_placement(cluster):
     views, made, policy = cluster

@@ -10,6 +10,7 @@ import pytest
 
 from broker.metadata import shards, succession
 from broker.metadata.placement import AddReplica, MoveLeader, NodeView, Policy, RangeView, decide
+from tests.support.campaigns import sized
 
 LATER_MS = 1_000_000
 
@@ -97,7 +98,7 @@ def test_shard_ranges_are_balanced_apart_from_topics():
     assert Counter(one.leader for one in settled if not one.shards) == dict.fromkeys(range(3), 2)
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(sized(2, soak=5)))
 def test_a_cluster_that_grows_node_by_node_stays_balanced(seed):
     rng = random.Random(seed)
     spans = {(0, 35): (0, 1, 2)}

@@ -11,6 +11,7 @@ from pyspark_sealog.client.decode import HEADERS_TYPE, decode, split_batches
 from pyspark_sealog.client.encode import Rows, encode_batches, encode_headers
 from pyspark_sealog.client.varints import read_varints, varint_table
 from pyspark_sealog.sink.partitioner import partition_of_keys
+from tests.support.campaigns import sized
 from wire.errors import KafkaError
 from wire.records.batch import TRANSACTIONAL_BIT
 from wire.records.encoding import Record, build_batch, iterate_records, write_varint
@@ -75,7 +76,7 @@ def test_gaps_control_batches_and_log_append_time() -> None:
 
 
 @pytest.mark.usefixtures("_strategy")
-@pytest.mark.parametrize("seed", range(150))
+@pytest.mark.parametrize("seed", range(sized(50, soak=150)))
 def test_corrupt_records_are_handled_like_the_reference_decoder_does(seed: int) -> None:
     """With random bytes changed and the CRC ignored, both decoders refuse the batch or return the same records."""
     rng = random.Random(seed)

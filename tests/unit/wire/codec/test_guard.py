@@ -11,6 +11,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.support.campaigns import sized
 from tests.support.produce_checks import check_produce_decoder
 from tests.unit.wire.strategies import encode_with_extra_tags, entities, served_versions
 from wire.apis import APIS, ApiKey
@@ -41,7 +42,7 @@ def body_of(api_key: int, version: int, message: Any) -> bytes:
 
 
 @given(st.data())
-@settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(60, soak=150), suppress_health_check=[HealthCheck.too_slow])
 def test_damaged_requests_are_refused_or_decoded_whole(data: st.DataObject) -> None:
     """Mutated requests must decode or raise a protocol error. They must never crash the process."""
     api_key, version = data.draw(st.sampled_from(served_versions()))
@@ -148,7 +149,7 @@ def test_many_tagged_fields_are_limited() -> None:
 
 
 @given(st.data())
-@settings(max_examples=150, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=sized(60, soak=150), suppress_health_check=[HealthCheck.too_slow])
 def test_unknown_tagged_fields_are_ignored(data: st.DataObject) -> None:
     """Newer clients may add tagged fields to an existing version (KIP-482)."""
     api_key, version = data.draw(st.sampled_from(FLEXIBLE))

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.campaigns import combinations
 from tests.support.sim.internals import flushed_logs, is_unavailable, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, read_all
@@ -279,8 +280,7 @@ def test_votes_survive_every_kind_of_restart(ending: str, v2: bool) -> None:
     assert stored_count(world, keys.TXN_GROUPS) == 0
 
 
-@pytest.mark.parametrize("keep", ["none", "prefix", "sectors", "all"])
-@pytest.mark.parametrize("cut_at", range(10))
+@pytest.mark.parametrize(("cut_at", "keep"), combinations(range(10), ["none", "prefix", "sectors", "all"]))
 def test_interrupted_commit_is_complete_or_undecided(cut_at: int, keep: str) -> None:
     world = World(flush_linger_ms=60_000)
     _, first = world.writer("w1", 0, b"a")

@@ -11,6 +11,7 @@ from storage.log.sealed import NotResolved, SealedSegment
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name, sidecar_path
 from storage.segment.sidecar import RANGES_PER_STEP, Aborted
+from tests.support.campaigns import sized
 from tests.support.sim.admin import delete_records, delete_topic, run_iterations
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.layout import directory_of, seal, segment_paths, topic_directories
@@ -213,8 +214,8 @@ def assert_files_say_what_consumers_see_from(world: SimNode, start: int) -> None
 
 
 def test_a_power_cut_at_every_change_of_a_compaction() -> None:
-    cuts = 0
-    for change in range(1, 200):
+    cuts, stride = 0, sized(2, soak=1)
+    for change in range(1, 200, stride):
         world = world_with_topic(
             **{"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01", "delete.retention.ms": "0"}
         )
@@ -237,7 +238,7 @@ def test_a_power_cut_at_every_change_of_a_compaction() -> None:
             break
         cuts += 1
     assert any(".1.settled" in path for path in sidecars(world)), "the last one came to its end"
-    assert cuts >= 12
+    assert cuts >= 12 // stride
 
 
 def keyed_send(world: SimNode, producer: Producer, value: bytes) -> None:
