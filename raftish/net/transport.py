@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,7 +22,7 @@ from typing import Final, NamedTuple, Protocol, cast
 
 import asyncio_dgram
 
-from raftish.core.messages import Message, PeerPayload
+from raftish.core.messages import Message
 from raftish.net.codec import DEFAULT_MAX_FRAME_BYTES, BadMessage, Frames, decode, encode
 from raftish.net.datagram import Beat, Gate, Sender, claimed_source
 from raftish.net.handshake import (
@@ -39,8 +40,11 @@ Address = tuple[str, int]
 """Host and port, of both TCP and UDP."""
 
 
+WAITING_ITERATIONS: Final = 3
+"""One input causes messages in several consecutive event-loop iterations. They wait this many, to share a system call
+and a wake-up of the peer. An idle loop runs them within microseconds."""
+MAX_WAITING_S: Final = 0.002
 MAX_WAITING_BYTES: Final = 64 << 10
-"""Typed messages up to this size in all wait for the next event-loop iteration, to share one system call."""
 GATES_PER_PEER: Final = 3
 """Datagram keys of a peer's latest streams that stay valid. Handshakes may complete in another order than they
 began."""
@@ -198,8 +202,7 @@ class Transport:
             room -= len(frame)
             frames.append(frame)
         if frames:
-            # The Raft host sends once per event-loop iteration, but typed messages come one at a time.
-            stream.send(frames, may_wait=type(messages[0][1]) is PeerPayload)
+            stream.send(frames)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         sender, address = self._senders.get(peer), self._udp_addresses.get(peer)
@@ -265,6 +268,7 @@ class Transport:
             finally:
                 if self._outgoing.get(peer) is stream:
                     del self._outgoing[peer]
+                stream.write_waiting()
                 stream.abort()
             # A restarted peer accepts no heartbeat before it has this stream, so do not let it wait for the backoff.
             with contextlib.suppress(TimeoutError):
@@ -368,15 +372,21 @@ class _Outgoing(_Stream):
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
 
-    def send(self, frames: list[bytes], *, may_wait: bool) -> None:
-        """Write the frames after those that are waiting: now, or in the next iteration if they `may_wait`."""
+    def send(self, frames: list[bytes]) -> None:
+        """Write the frames after those that are waiting, within `WAITING_ITERATIONS`."""
         is_first = not self._waiting
         self._waiting += frames
         self._waiting_bytes += sum(map(len, frames))
-        if not may_wait or self._waiting_bytes > MAX_WAITING_BYTES:
+        if self._waiting_bytes > MAX_WAITING_BYTES:
             self.write_waiting()
         elif is_first:
-            self._call_soon(self.write_waiting)
+            self._call_soon(self._wait, WAITING_ITERATIONS, time.monotonic() + MAX_WAITING_S)
+
+    def _wait(self, iterations: int, deadline_s: float) -> None:
+        if iterations > 1 and time.monotonic() < deadline_s:
+            self._call_soon(self._wait, iterations - 1, deadline_s)
+        else:
+            self.write_waiting()
 
     def write_waiting(self) -> None:
         if self._waiting:

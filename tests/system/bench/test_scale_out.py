@@ -1,7 +1,4 @@
-"""The cost of a transaction is bounded for any number of nodes, and no node does much more than its share.
-
-The total number of messages misses its target; see docs/internals/performance.md, "Scale-out".
-"""
+"""The cost of a transaction is bounded for any number of nodes, and no node does much more than its share."""
 
 from __future__ import annotations
 
@@ -17,6 +14,11 @@ def results() -> list[Result]:
 
 def test_the_instructions_of_a_transaction_vary_by_at_most_a_fifth(results: list[Result]) -> None:
     costs = [one.instructions for one in results]
+    assert max(costs) <= 1.2 * min(costs)
+
+
+def test_the_messages_of_a_transaction_vary_by_at_most_a_fifth(results: list[Result]) -> None:
+    costs = [one.messages for one in results]
     assert max(costs) <= 1.2 * min(costs)
 
 

@@ -17,6 +17,7 @@ from broker.security.certificates import CertificateAuthority
 from broker.security.tls import TlsContext
 from raftish.core.entries import Entry, Kind
 from raftish.core.messages import AppendRequest, Heartbeat, PeerPayload, TimeoutNow
+from raftish.net import transport
 from raftish.net.codec import encode
 from raftish.net.datagram import Sender
 from raftish.net.handshake import CHALLENGE_BYTES, HELLO_BYTES, Acceptor, Initiator
@@ -109,7 +110,9 @@ def test_messages_and_heartbeats_arrive(run):
     run(go())
 
 
-def test_typed_messages_of_one_iteration_share_a_write_and_keep_their_order(run):
+def test_messages_of_consecutive_iterations_share_a_write_and_keep_their_order(run, monkeypatch):
+    monkeypatch.setattr(transport, "MAX_WAITING_S", 60)
+
     async def go():
         one, two = Node(1), Node(2)
         async with nodes(one, two):
@@ -118,12 +121,30 @@ def test_typed_messages_of_one_iteration_share_a_write_and_keep_their_order(run)
             typed = [(1, PeerPayload(1, 2, 0, b"%d" % number)) for number in range(6)]
             said = [*typed[:3], (5, append(1, 2)), *typed[3:]]
             with patch.object(stream, "write", wraps=stream.write) as write:
-                for message in said:
-                    one.transport.send(2, [message])
-                assert write.call_count == 1, "a Raft message is written at once"
+                one.transport.send(2, said[:4])
+                await asyncio.sleep(0)
+                one.transport.send(2, said[4:])
                 await until(lambda: len(two.heard.messages) == len(said))
             assert two.heard.messages == said
-            assert write.call_count == 2
+            assert write.call_count == 1
+
+    run(go())
+
+
+def test_large_messages_and_those_on_a_busy_loop_do_not_wait(run, monkeypatch):
+    monkeypatch.setattr(transport, "MAX_WAITING_S", 0)
+
+    async def go():
+        one, two = Node(1), Node(2)
+        async with nodes(one, two):
+            await until(lambda: one.transport.connected(2))
+            stream = one.transport._outgoing[2]
+            with patch.object(stream, "write", wraps=stream.write) as write:
+                one.transport.send(2, [(5, append(1, 2, transport.MAX_WAITING_BYTES))])
+                assert write.call_count == 1
+                one.transport.send(2, [(5, append(1, 2))])
+                await asyncio.sleep(0)
+                assert write.call_count == 2
 
     run(go())
 
