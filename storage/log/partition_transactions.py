@@ -6,7 +6,7 @@ They determine the last stable offset (D4) and whether a batch was aborted (T8).
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Iterable
 
 from storage.segment.payloads import TxnKey
@@ -23,14 +23,17 @@ class PartitionTransactions:
 
     def __init__(self) -> None:
         self._open: OrderedDict[TxnKey, int] = OrderedDict()
-        self._writers: dict[int, int] = {}
-        """Open transactions per producer id. There can be several if multi-producer votes await their outcome."""
+        self._writers: dict[int, int] | None = None
+        """Open transactions per producer id. There can be several if multi-producer votes await their outcome.
+
+        Only non-transactional writes need it, so it is None until the first call of `is_writing`.
+        """
         self._aborted: dict[int, tuple[list[int], list[int]]] = {}
         self.aborted_count = 0
 
     def opened(self, key: TxnKey, first_offset: int) -> None:
         """Register a transaction's first batch. Offsets only grow, so insertion order is offset order."""
-        if key not in self._open:
+        if self._writers is not None and key not in self._open:
             self._writers[key[0]] = self._writers.get(key[0], 0) + 1
         self._open[key] = first_offset
 
@@ -41,8 +44,7 @@ class PartitionTransactions:
         """
         if self._open.pop(key, None) is None:
             return False
-        left = self._writers.pop(key[0]) - 1
-        if left:
+        if self._writers is not None and (left := self._writers.pop(key[0]) - 1):
             self._writers[key[0]] = left
         return True
 
@@ -90,6 +92,8 @@ class PartitionTransactions:
 
     def is_writing(self, producer_id: int) -> bool:
         """Return whether the producer has an open transaction in this partition."""
+        if self._writers is None:
+            self._writers = dict(Counter(self.open_producers()))
         return producer_id in self._writers
 
     def open_transactions(self) -> list[tuple[TxnKey, int]]:

@@ -145,7 +145,6 @@ def _append(
         elif isinstance(validated, KafkaError):
             return _rejected(state, partition, key, part, validated)
         header, records = validated
-        append_time_ms = header.max_timestamp if header.attributes & LOG_APPEND_TIME_BIT else NO_TIMESTAMP
         overtakes = (
             retried_batches.overtakes(call, key, part.index, header) if call.first_sequences else False
         )
@@ -167,7 +166,7 @@ def _append(
                 partition.acknowledged_end = partition.end_offset
             # A duplicate has an old LSN, which must not lower that of the request's other writes to this log.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
-            return _accepted(state, partition, header, appended, append_time_ms)
+            return _accepted(state, partition, header, appended)
         producer = header.producer_id, header.producer_epoch
         transaction = node.participants.writer(partition, producer)
         if (
@@ -198,7 +197,7 @@ def _append(
         if log not in state.transactional:
             state.durable_at.setdefault(log, 0)
             state.transactional.add(log)
-        return _accepted(state, partition, header, appended, append_time_ms)
+        return _accepted(state, partition, header, appended)
     except TooExpensiveError:
         return None
     except SequenceOverlap as overlap:
@@ -337,21 +336,18 @@ def _overlap_error(partition: Partition, producer_id: int, overlap: SequenceOver
 
 
 def _accepted(
-    state: ProduceState, partition: Partition, header: BatchHeader, appended: Appended, append_time_ms: int
+    state: ProduceState, partition: Partition, header: BatchHeader, appended: Appended
 ) -> ProducePartitionResult:
     partition.bytes_in += header.size_bytes
     partition.records_in += header.record_count
-    if appended.duplicate and append_time_ms != NO_TIMESTAMP:
-        known = partition.log.batch_at(partition.index, appended.base_offset)
-        append_time_ms = known.max_timestamp if known is not None else NO_TIMESTAMP
-    result = ProducePartitionResult(
-        partition.index,
-        NO_ERROR,
-        appended.base_offset,
-        append_time_ms,
-        partition.earliest_offset,
-    )
     log = partition.log
+    result = ProducePartitionResult(
+        partition.index, NO_ERROR, appended.base_offset, NO_TIMESTAMP, partition.earliest_offset
+    )
+    if header.attributes & LOG_APPEND_TIME_BIT:
+        stored = log.batch_at(partition.index, appended.base_offset) if appended.duplicate else header
+        if stored is not None:
+            result.log_append_time = stored.max_timestamp
     state.written.append((result, partition, log))
     if log in state.replica_waits:
         # Also inside a transaction, where a write does not otherwise wait for its commit.
