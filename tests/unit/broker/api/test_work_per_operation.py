@@ -24,10 +24,10 @@ ROOT = Path(__file__).resolve().parents[4]
 OURS = tuple(str(ROOT / package) + "/" for package in ("wire", "storage", "txn", "broker"))
 
 TABLE = {
-    "plain record": 122,
-    "transaction of 1 partition": 689,
-    "transaction of 10 partitions": 1166,
-    "fetch of 60 batches": 214,
+    "plain record": 114,
+    "transaction of 1 partition": 627,
+    "transaction of 10 partitions": 1005,
+    "fetch of 60 batches": 192,
 }
 """Calls per operation."""
 JUMP = 1.10

@@ -29,6 +29,20 @@ def test_closing_an_unknown_transaction_changes_nothing() -> None:
     assert buffer.open_count == 1
 
 
+@pytest.mark.parametrize("asks_early", [False, True])
+def test_a_producer_is_writing_until_its_last_transaction_is_closed(asks_early: bool) -> None:
+    buffer = PartitionTransactions()
+    if asks_early:
+        assert not buffer.is_writing(1)
+    buffer.opened((1, 0, 1), 10)
+    buffer.opened((1, 0, 2), 20)
+    for key in ((1, 0, 1), (1, 0, 2)):
+        assert buffer.is_writing(1)
+        assert not buffer.is_writing(2)
+        buffer.closed(key)
+    assert not buffer.is_writing(1)
+
+
 def test_an_aborted_range_covers_its_producer_alone() -> None:
     buffer = PartitionTransactions()
     buffer.add_aborted(7, 10, 20)

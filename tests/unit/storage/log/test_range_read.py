@@ -310,6 +310,21 @@ def test_one_read_of_the_disk_for_adjacent_batches() -> None:
     assert owner.disk.reads[PATH] == 1
 
 
+@pytest.mark.parametrize(("other_bytes", "reads"), [(10, 1), (1_000, 20)])
+def test_one_read_of_the_disk_spans_only_small_gaps(other_bytes: int, reads: int) -> None:
+    owner = Owner(config=LogConfig())
+    owner.create()
+    for _ in range(20):
+        owner.append(0, b"x" * 500)
+        owner.append(1, b"y" * other_bytes)
+        owner.scheduler.run_ready()
+    settle(owner)
+    owner.disk.reads.clear()
+    assert bases(owner, 0) == list(range(20))
+    assert owner.disk.reads[PATH] == reads
+    assert bases(owner, 7, limit=12) == list(range(7, 12))
+
+
 def test_damage_is_reported_and_not_returned() -> None:
     owner = spread()
     segment = owner.log.segments[1]
