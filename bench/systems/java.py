@@ -1,11 +1,10 @@
 """Fetches Maven dependencies and compiles this repository's Java sources, caching both in .cache."""
 
 import hashlib
-import os
-import shutil
 import subprocess
 from pathlib import Path
 
+from bench.systems.cache import make_once
 from bench.systems.server_process import CHECKOUT
 
 CACHE = CHECKOUT / ".cache"
@@ -14,25 +13,11 @@ CACHE = CHECKOUT / ".cache"
 def jars(pom: Path, target: Path) -> Path:
     """Fetch a POM's dependencies once and return their directory, named `target` plus a hash of the POM."""
     target = target.with_name(f"{target.name}-{hashlib.sha256(pom.read_bytes()).hexdigest()[:12]}")
-    if not target.exists():
-        made = target.with_suffix(f".{os.getpid()}")
-        subprocess.run(
-            ["mvn", "-q", "-B", "-f", str(pom), "dependency:copy-dependencies", f"-DoutputDirectory={made}"],
-            check=True,
-            cwd=pom.parent,
-        )
-        _keep(made, target)
-    return target
-
-
-def _keep(made: Path, target: Path) -> None:
-    """Move a directory into place, unless a concurrent run has already done so."""
-    try:
-        made.replace(target)
-    except OSError:
-        if not target.is_dir():
-            raise
-        shutil.rmtree(made)
+    command = ["mvn", "-q", "-B", "-f", str(pom), "dependency:copy-dependencies"]
+    return make_once(
+        target,
+        lambda made: subprocess.run([*command, f"-DoutputDirectory={made}"], check=True, cwd=pom.parent),
+    )
 
 
 def class_path(sources: Path, *libraries: Path) -> str:
@@ -44,19 +29,6 @@ def class_path(sources: Path, *libraries: Path) -> str:
     for file in files:
         content.update(file.read_bytes())
     target = CACHE / "classes" / f"{sources.name}-{content.hexdigest()[:16]}"
-    if not target.exists():
-        made = target.with_name(f"{target.name}.{os.getpid()}")
-        shutil.rmtree(made, ignore_errors=True)
-        command = [
-            "javac",
-            "-Xlint:all,-processing",
-            "-Werror",
-            "-cp",
-            dependencies,
-            "-d",
-            str(made),
-            *map(str, files),
-        ]
-        subprocess.run(command, check=True)
-        _keep(made, target)
+    command = ["javac", "-Xlint:all,-processing", "-Werror", "-cp", dependencies]
+    make_once(target, lambda made: subprocess.run([*command, "-d", made, *files], check=True))
     return f"{target}:{dependencies}"

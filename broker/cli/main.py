@@ -43,6 +43,7 @@ class Commands(click.Group):
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in LAZY_COMMANDS:
             return super().get_command(ctx, cmd_name)
+        avoid_unused_imports()
         module, name = LAZY_COMMANDS[cmd_name]
         command: click.Command = getattr(importlib.import_module(module), name)
         return command

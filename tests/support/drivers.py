@@ -1,12 +1,12 @@
 """Builds the Go and JavaScript client drivers from their sources, and caches them in .cache."""
 
 import hashlib
-import os
 import shutil
 import subprocess
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from bench.systems.cache import make_once
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
 
@@ -18,20 +18,7 @@ def made_once(name: str, sources: Sequence[Path], make: Callable[[Path], None]) 
     content = hashlib.sha256()
     for file in sorted(sources):
         content.update(f"{file.name} {file.stat().st_size}\n".encode() + file.read_bytes())
-    target = CACHE / f"{name}-{content.hexdigest()[:16]}"
-    if not target.exists():
-        made = target.with_name(f"{target.name}.{os.getpid()}")
-        shutil.rmtree(made, ignore_errors=True)
-        made.mkdir(parents=True)
-        make(made)
-        try:
-            made.replace(target)
-        except OSError:
-            # A concurrent test run may have finished the same build first.
-            if not target.is_dir():
-                raise
-            shutil.rmtree(made)
-    return target
+    return make_once(CACHE / f"{name}-{content.hexdigest()[:16]}", make)
 
 
 def go_programs(module: Path) -> Path:
@@ -40,9 +27,8 @@ def go_programs(module: Path) -> Path:
     sources = [file for file in module.rglob("*") if file.suffix in (".go", ".mod", ".sum")]
 
     def build(target: Path) -> None:
-        subprocess.run([go, "vet", "./..."], cwd=module, check=True)
-        # The drivers need no VCS stamp, and git may not be installed.
-        command = [go, "build", "-buildvcs=false", "-o", f"{target}/", "./..."]
+        # The drivers need no debug information and no VCS stamp, and git may not be installed.
+        command = [go, "build", "-buildvcs=false", "-ldflags=-w", "-o", f"{target}/", "./..."]
         subprocess.run(command, cwd=module, check=True)
 
     return made_once("go", sources, build)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from bench.systems import kafka
 from bench.systems.kafka import CACHE, kafka_jars
+from tests.support.jvm.java import QUICK_START
 from tests.support.toolchains import require_program
 
 __all__ = ("CACHE", "KafkaProcess", "kafka_jars", "require_kafka")
@@ -32,3 +33,7 @@ class KafkaProcess(kafka.KafkaProcess):
     ) -> None:
         require_kafka()
         super().__init__(data, port=port, env=env, log=log, settings=settings, heap=heap)
+
+    @property
+    def _java(self) -> list[str]:
+        return ["java", f"-Xmx{self.heap}", *QUICK_START, "-cp", f"{self.jars}/*"]

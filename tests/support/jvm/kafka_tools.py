@@ -5,6 +5,7 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.support.jvm.java import QUICK_START
 from tests.support.jvm.kafka_process import CACHE, require_kafka
 
 TOOLS = {
@@ -36,8 +37,7 @@ NAMED_LATER = ("cluster",)
 TIMEOUT_S = 60.0
 
 
-# The tools run for about a second, so JIT optimization does not pay off, but class data sharing does.
-JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xlog:disable")
+JAVA = ("java", "-Xmx256m", *QUICK_START, "-Xlog:disable")
 
 
 def _environment() -> dict[str, str]:
@@ -53,7 +53,7 @@ class KafkaTools:
         self.bootstrap = bootstrap
         self._jars: Path = require_kafka()
         CACHE.mkdir(parents=True, exist_ok=True)
-        self._archive = CACHE / f"tools-{self._jars.name}.jsa"
+        self._archive = CACHE / f"tool-classes-{self._jars.name}.jsa"
         if not self._archive.exists():
             made = self._archive.with_suffix(f".{os.getpid()}")
             command = self._java(f"-XX:ArchiveClassesAtExit={made}", "consumer-groups", "--list", *options)

@@ -7,13 +7,13 @@ from pathlib import Path
 from typing import Self
 
 from tests.support.broker_process import CHECKOUT
-from tests.support.jvm.java import class_path, jars
+from tests.support.jvm.java import QUICK_START, class_path, jars
 from tests.support.jvm.kafka_process import CACHE
 from tests.support.toolchains import require_program
 
 POM = CHECKOUT / "tests" / "support" / "kafka" / "streams" / "pom.xml"
 SOURCES = CHECKOUT / "tests" / "system" / "clients" / "drivers" / "streams"
-JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
+JAVA = ("java", "-Xmx256m", *QUICK_START)
 
 
 def streams_jars() -> Path:

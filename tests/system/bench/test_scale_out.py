@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import pytest
 
+from tests.support.campaigns import campaign_size
 from tests.system.bench.scale_out import NODE_COUNTS, Result, measure
+
+pytestmark = pytest.mark.xdist_group("scale-out")  # one measurement for all tests
+
+MAX_NODES = campaign_size("SEALOG_SCALE_OUT_NODES", 5, soak=max(NODE_COUNTS))
 
 
 @pytest.fixture(scope="module")
 def results() -> list[Result]:
-    return [measure(nodes) for nodes in NODE_COUNTS]
+    return [measure(nodes) for nodes in NODE_COUNTS if nodes <= MAX_NODES]
 
 
 def test_the_instructions_of_a_transaction_vary_by_at_most_a_fifth(results: list[Result]) -> None:

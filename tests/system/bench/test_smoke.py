@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import nullcontext
@@ -20,14 +19,14 @@ from bench.report import Report, Result
 from bench.setting import KAFKA, SEALOG, Setting
 from bench.workloads import WORKLOADS
 from tests.support.broker_process import CHECKOUT
-from tests.support.campaigns import SOAK_VARIABLE
+from tests.support.campaigns import sized
 from tests.support.jvm.kafka_process import require_kafka
 from tests.support.shim import require
 
 # All tests share one JVM, so they run in one worker.
 pytestmark = pytest.mark.xdist_group("bench")
 
-BESIDE_KAFKA = ("end-to-end", "bulk") if os.environ.get(SOAK_VARIABLE) == "1" else ("end-to-end",)
+BESIDE_KAFKA = sized(["end-to-end"], soak=["end-to-end", "bulk"])
 """Only these workloads run against Kafka too, because starting Kafka is slow."""
 
 IN_TESTS_SPARK = "spark"

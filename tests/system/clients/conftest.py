@@ -69,7 +69,7 @@ def broker(request: pytest.FixtureRequest) -> Iterator[Broker]:
         raw.call("delete_topics", 5, topic_names=names, timeout=15_000)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     with SharedCluster(tmp_path_factory.mktemp("cluster"), "min_insync_replicas = 2") as cluster:
         if cluster.leader() == ENTRY_NODE:
@@ -78,7 +78,7 @@ def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
         yield Broker(bootstrap, True, None, tuple(others))
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def single_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     if bootstrap := os.environ.get("SEALOG_TEST_BOOTSTRAP"):
         is_sealog = os.environ.get("SEALOG_TEST_BROKER", "kafka") == "sealog"

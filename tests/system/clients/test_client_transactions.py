@@ -41,7 +41,11 @@ def test_committed_transactions_are_read_whole_and_in_order(
 
 
 @shows("compression")
-@pytest.mark.parametrize("compression", COMPRESSIONS)
+@pytest.mark.parametrize(
+    "compression",
+    # test_client_produce.py covers every codec with every client.
+    [pytest.param(each, marks=() if each == "gzip" else pytest.mark.soak) for each in COMPRESSIONS],
+)
 def test_every_compression_inside_transactions(
     clients: Opened, topic: TopicFactory, unique: Unique, compression: str
 ) -> None:
@@ -74,7 +78,7 @@ def test_aborted_run_in_the_middle_is_never_read(
 
 
 @shows("read_committed")
-@pytest.mark.parametrize("committed_before", [0, 2])
+@pytest.mark.parametrize("committed_before", [pytest.param(0, marks=pytest.mark.soak), 2])
 def test_reader_gets_past_an_aborted_tail(
     clients: Opened, topic: TopicFactory, unique: Unique, committed_before: int
 ) -> None:

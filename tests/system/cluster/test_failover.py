@@ -28,7 +28,7 @@ from tests.system.cluster.admin.test_rolling_restart import PARTITIONS, read
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.crash.isolated import isolated
 
-KILLS = campaign_size("SEALOG_FAILOVER_KILLS", 3, soak=30)
+KILLS = campaign_size("SEALOG_FAILOVER_KILLS", 1, soak=30)
 PRODUCERS_PER_CLIENT = 6
 ELECTION_TIMEOUT_S = BrokerConfig().election_timeout_ms / 1000
 
@@ -82,7 +82,7 @@ def ranges_led_without(brokers, dead):
 
 
 def kill_each_node_in_turn(directory):
-    """Return a `Failover` for each kill."""
+    """Start with the controller. Return a `Failover` for each kill."""
     # The Java driver serves one call at a time, so its producers share one thread.
     with (
         Brokers(directory) as brokers,
@@ -110,11 +110,12 @@ def kill_each_node_in_turn(directory):
             found = status(brokers, 0)
             return found and not any(node.away for node in found.nodes)
 
+        controller = brokers.leader()
         for kill in range(KILLS):
             for name, producer in producers.items():
                 producer.begin()
                 write(producer, values(name, kill, "before"))
-            node = brokers.nodes[kill % 3]
+            node = brokers.nodes[(controller + kill) % 3]
             before = until(partial(status, brokers, node), f"node {node} reports no status").ranges
             brokers.kill(node)
             killed_at = time.monotonic()

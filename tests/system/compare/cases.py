@@ -1,11 +1,13 @@
 """The registry of comparison cases. A case is a function that talks to one server and is run against each."""
 
-from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from collections.abc import Callable, Iterable, Sequence
+from itertools import groupby
+from typing import NamedTuple, TypeVar
 
 from tests.system.compare.side import Side
 from wire.apis import APIS
 
+T = TypeVar("T")
 Body = Callable[[Side, int], None]
 
 
@@ -13,6 +15,8 @@ class Case(NamedTuple):
     name: str
     version: int
     run: Body
+    always: bool = False
+    """Whether `sample` keeps every version."""
 
     @property
     def id(self) -> str:
@@ -36,15 +40,30 @@ def served(api: str) -> range:
 
 def some(api: str) -> list[int]:
     """Return the lowest, the middle and the highest version that both servers support."""
-    versions = served(api)
-    return sorted({versions[0], versions[len(versions) // 2], versions[-1]})
+    return sorted(_spread(served(api)))
 
 
-def case(versions: Iterable[int] = (0,)) -> Callable[[Body], Body]:
-    """Register the decorated function once per version. It receives the version as an argument."""
+def sample(cases: Iterable[Case]) -> list[Case]:
+    """Keep the lowest, the middle and the highest version of each case."""
+    kept = []
+    for _, group in groupby(cases, lambda case: case.run):
+        versions = list(group)
+        kept += versions if versions[0].always else _spread(versions)
+    return kept
+
+
+def _spread(items: Sequence[T]) -> list[T]:
+    return [items[index] for index in sorted({0, len(items) // 2, len(items) - 1})]
+
+
+def case(versions: Iterable[int] = (0,), *, always: bool = False) -> Callable[[Body], Body]:
+    """Register the decorated function once per version. It receives the version as an argument.
+
+    Set `always` if a listed difference occurs only in a version that `sample` would leave out.
+    """
 
     def register(run: Body) -> Body:
-        CASES.extend(Case(run.__name__, version, run) for version in versions)
+        CASES.extend(Case(run.__name__, version, run, always) for version in versions)
         return run
 
     return register

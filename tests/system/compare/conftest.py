@@ -1,4 +1,4 @@
-"""The servers under comparison, started once for the whole run."""
+"""The servers under comparison, started once for all tests here."""
 
 from collections.abc import Iterator
 
@@ -7,7 +7,7 @@ import pytest
 from tests.system.compare.servers import Servers
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
     with Servers(tmp_path_factory.mktemp("compare")) as started:
         yield started

@@ -1,15 +1,15 @@
 """sealog's responses match Apache Kafka's, apart from the deliberate differences.
 
 Each case runs on one sealog broker and on three. This is a single test because its coverage checks need all cases.
-Use
-`./run compare -k` to run a subset.
+The default run takes three versions of each case, and `--soak` and `./run compare` take all.
 """
 
 import pytest
 
+from tests.support.campaigns import sized
 from tests.support.raw.kafka import RawKafka
 from tests.system.compare import suites  # noqa: F401  (registers the cases)
-from tests.system.compare.cases import CASES, served, some
+from tests.system.compare.cases import CASES, sample, served, some
 from tests.system.compare.differences import DIFFERENCES, on_purpose
 from tests.system.compare.report import Report
 from tests.system.compare.servers import KAFKA, Servers
@@ -20,7 +20,7 @@ from wire.apis import APIS
 @pytest.mark.timeout(1_800)
 def test_responses_match_kafka_except_for_listed_differences(servers: Servers) -> None:
     report = Report()
-    for case in CASES:
+    for case in sized(sample(CASES), soak=CASES):
         try:
             report.outcomes.append(servers.run(case))
         except AssertionError as error:

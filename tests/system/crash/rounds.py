@@ -12,7 +12,6 @@ A crash can include a power cut, in which case `cut` discards unflushed data fro
 import random
 import re
 import statistics
-import threading
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -24,6 +23,7 @@ from tests.support.broker_process import BrokerProcess, ServerProcess
 from tests.support.campaigns import campaign_seed
 from tests.system.crash.load import GROUP, INPUT_TOPIC, PARTITIONS, TOPICS, Load
 from tests.system.crash.readers import Auditor, Follower, create_topics, read_ends, read_group
+from tests.system.crash.shaker import Shaker
 
 DATA_PARTITIONS: list[Partition] = [(topic, number) for topic in TOPICS for number in range(PARTITIONS)]
 
@@ -38,7 +38,6 @@ class Plan:
     kafka_python: int = 1
     check_every: int = 40
     moments: tuple[str, ...] = ("any", "any", "commit", "commit", "commit", "recovery")
-    warmup_s: float = 0.0
     uptime_s: tuple[float, float] = (0.05, 0.6)
     commit_delay_s: tuple[float, float] = (0.0, 0.004)
     recovery_delay_s: tuple[float, float] = (0.0, 0.5)
@@ -96,13 +95,13 @@ class CrashRun:
         broker: ServerProcess,
         plan: Plan,
         cut: Callable[[random.Random], None] | None = None,
-        beside: Callable[[Load], threading.Thread] | None = None,
+        beside: Callable[[Load], Shaker] | None = None,
     ) -> None:
         self.broker = broker
         self.plan = plan
         self.cut = cut
         self.beside = beside
-        """An optional activity that runs in a thread alongside the load, until `stopping` is set."""
+        """Creates the thread that changes layouts alongside the load, if the run has one."""
         self.rng = random.Random(plan.seed)
         self.load = Load(
             broker.address, plan.seed, librdkafka=plan.librdkafka, kafka_python=plan.kafka_python
@@ -128,7 +127,7 @@ class CrashRun:
             beside.start()
         try:
             for number in range(1, self.plan.rounds + 1):
-                self._round()
+                self._round(beside)
                 self.start_cpu_s.append(self.broker.cpu_s())
                 if number % self.plan.check_every == 0 and number < self.plan.rounds:
                     violations = self._check(final=False)
@@ -178,10 +177,11 @@ class CrashRun:
 
     # ---- a round -------------------------------------------------------------------------------------------
 
-    def _round(self) -> None:
+    def _round(self, shaker: Shaker | None) -> None:
         moment = self.rng.choice(self.plan.moments)
         self._wait_for_progress()
-        time.sleep(self.plan.warmup_s)
+        if shaker is not None:
+            shaker.wait_for_changes()
         if moment == "commit":
             self.load.commit_called.clear()
             self.load.commit_called.wait(1.0)

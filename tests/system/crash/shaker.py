@@ -2,28 +2,42 @@
 
 import random
 import threading
+import time
 from collections import Counter
 
 from broker.cli.client import LayoutClient
 from tests.system.crash.load import INPUT_TOPIC, TOPICS, Load
 from wire.errors import KafkaError
 
+KINDS = ("split", "merge", "seal")
+HANG_S = 120.0
+
 
 class Shaker(threading.Thread):
     """Changes the ranges of the load's topics until the load stops. `counts` records the outcomes."""
 
-    def __init__(self, address: str, load: Load, seed: int, *, pause_s: float = 0.004) -> None:
+    def __init__(
+        self, address: str, load: Load, seed: int, changes_per_round: int, *, pause_s: float = 0.004
+    ) -> None:
         super().__init__(name="shaker", daemon=True)
         self.counts: Counter[str] = Counter()
         self._address = address
         self._load = load
         self._rng = random.Random(seed)
+        self._changes_per_round = changes_per_round
         self._pause_s = pause_s
         self._stop_waiting = threading.Event()
 
     @property
     def changes(self) -> int:
-        return sum(self.counts[what] for what in ("split", "merge", "seal"))
+        return sum(self.counts[what] for what in KINDS)
+
+    def wait_for_changes(self) -> None:
+        """Wait for `changes_per_round` more changes, and until each kind of change has happened in this run."""
+        goal, deadline = self.changes + self._changes_per_round, time.monotonic() + HANG_S
+        while self.changes < goal or not all(self.counts[what] for what in KINDS):
+            assert time.monotonic() < deadline, f"too few changes of layouts: {dict(self.counts)}"
+            time.sleep(0.02)
 
     def run(self) -> None:
         while not self._load.stopping:

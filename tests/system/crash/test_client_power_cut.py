@@ -59,12 +59,22 @@ def let_the_disk_know() -> None:
     time.sleep(1)
 
 
-whichever_request_hears_first = pytest.mark.parametrize(
-    "machine",
-    ["broker", "tests.system.crash.offsets_added"],
-    ids=["AddOffsetsToTxn", "TxnOffsetCommit"],
-    indirect=True,
-)
+def first_call_after_the_cut(*, soak: str | None = None) -> pytest.MarkDecorator:
+    """Run a test with each call that can get the error first. Only `--soak` runs the one named by `soak`."""
+    calls = [
+        pytest.param(one, marks=pytest.mark.soak if one == soak else ()) for one in ("commit", "produce")
+    ]
+    return pytest.mark.parametrize("first_call", calls)
+
+
+def first_offset_request_after_the_cut(*, soak: str | None = None) -> pytest.MarkDecorator:
+    """Run a test with each request that can get the error first. Only `--soak` runs the one named by `soak`."""
+    modules = {"AddOffsetsToTxn": "broker", "TxnOffsetCommit": "tests.system.crash.offsets_added"}
+    machines = [
+        pytest.param(module, id=name, marks=pytest.mark.soak if name == soak else ())
+        for name, module in modules.items()
+    ]
+    return pytest.mark.parametrize("machine", machines, indirect=True)
 
 
 def committed(address: str) -> list[bytes]:
@@ -92,7 +102,7 @@ def committed(address: str) -> list[bytes]:
         consumer.close()
 
 
-@pytest.mark.parametrize("first_call", ["commit", "produce"])
+@first_call_after_the_cut()
 def test_librdkafka_recovers(machine: PoweredMachine, first_call: str) -> None:
     producer = Producer({"bootstrap.servers": machine.broker.address, "transactional.id": "p"})
     producer.init_transactions(30)
@@ -119,7 +129,7 @@ def test_librdkafka_recovers(machine: PoweredMachine, first_call: str) -> None:
     assert committed(machine.broker.address) == [b"one", b"two"]
 
 
-@pytest.mark.parametrize("first_call", ["commit", "produce"])
+@first_call_after_the_cut(soak="commit")
 def test_kafka_python_recovers_after_a_send_and_reports_no_false_commit(
     machine: PoweredMachine, first_call: str
 ) -> None:
@@ -151,7 +161,7 @@ def test_kafka_python_recovers_after_a_send_and_reports_no_false_commit(
     assert committed(machine.broker.address) == [b"one", b"two"]
 
 
-@pytest.mark.parametrize("first_call", ["commit", "produce"])
+@first_call_after_the_cut(soak="produce")
 def test_aiokafka_recovers_after_a_send_and_reports_no_false_commit(
     machine: PoweredMachine, first_call: str
 ) -> None:
@@ -221,7 +231,7 @@ def test_the_java_client_recovers(machine: PoweredMachine, first_call: str) -> N
     assert committed(machine.broker.address) == [b"one", b"two"]
 
 
-@whichever_request_hears_first
+@first_offset_request_after_the_cut()
 def test_librdkafka_recovers_after_sending_offsets(machine: PoweredMachine) -> None:
     address = machine.broker.address
     producer = Producer({"bootstrap.servers": address, "transactional.id": "p"})
@@ -253,7 +263,7 @@ def test_librdkafka_recovers_after_sending_offsets(machine: PoweredMachine) -> N
     assert committed(address) == [b"one", b"two"]
 
 
-@whichever_request_hears_first
+@first_offset_request_after_the_cut(soak="TxnOffsetCommit")
 def test_kafka_python_recovers_after_sending_offsets(machine: PoweredMachine) -> None:
     address = machine.broker.address
     producer = KafkaProducer(bootstrap_servers=address, transactional_id="p")
@@ -285,7 +295,7 @@ def test_kafka_python_recovers_after_sending_offsets(machine: PoweredMachine) ->
     assert committed(address) == [b"one", b"two"]
 
 
-@whichever_request_hears_first
+@first_offset_request_after_the_cut(soak="TxnOffsetCommit")
 def test_aiokafka_reports_no_false_commit_after_sending_offsets(machine: PoweredMachine) -> None:
     """No error code makes aiokafka send an abort here, so a new producer takes over."""
     address = machine.broker.address

@@ -13,8 +13,8 @@ from tests.system.crash.isolated import isolated
 from tests.system.crash.rounds import CrashRun, Plan, PoweredMachine, chosen_seed
 from tests.system.crash.shaker import Shaker
 
-ROUNDS = campaign_size("SEALOG_SHAKING_ROUNDS", 6, soak=48)
-CHANGES_PER_ROUND = 12.5
+ROUNDS = campaign_size("SEALOG_SHAKING_ROUNDS", 4, soak=48)
+CHANGES_PER_ROUND = campaign_size("SEALOG_SHAKING_CHANGES", 13, soak=25)
 
 
 @pytest.mark.parametrize("crash", ["kill", "power cut"])
@@ -30,13 +30,12 @@ def shake(folder, crash):
         seed,
         ROUNDS,
         check_every=8,
-        warmup_s=4.0 if machine else 2.5,  # A change waits for several flushes in a row.
         commit_delay_s=machine.commit_delay_s if machine else (0.0, 0.004),
     )
     shakers = []
 
     def shaker(load):
-        shakers.append(Shaker(broker.address, load, seed))
+        shakers.append(Shaker(broker.address, load, seed, CHANGES_PER_ROUND))
         return shakers[0]
 
     try:

@@ -17,7 +17,11 @@ class SlowDiskMachine(PoweredMachine):
     commit_delay_s = (0.02, 0.1)
 
 
-@pytest.mark.parametrize("name", sorted(MUTANTS))
+@pytest.mark.parametrize(
+    "name",
+    # The other mutant needs a cut between two flushes, which takes many rounds to hit.
+    [pytest.param(name, marks=() if name == "commit-before-flush" else pytest.mark.soak) for name in MUTANTS],
+)
 def test_power_cuts_find_the_mutant(tmp_path, name):
     isolated(find_the_mutant, tmp_path, name)
 

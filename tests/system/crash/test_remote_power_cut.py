@@ -16,7 +16,14 @@ from tests.system.clients.adapters.driver_process import DriverRefused
 from tests.system.clients.adapters.remote import RemoteClient
 from tests.system.clients.fixtures import Opened
 from tests.system.crash.rounds import PoweredMachine
-from tests.system.crash.test_client_power_cut import TOPIC, committed, cut_power, let_the_disk_know, machine
+from tests.system.crash.test_client_power_cut import (
+    TOPIC,
+    committed,
+    cut_power,
+    first_call_after_the_cut,
+    let_the_disk_know,
+    machine,
+)
 
 __all__ = ("machine",)
 
@@ -45,7 +52,7 @@ def begun(producer: Producer, value: bytes) -> None:
     producer.send(TOPIC, 0, value)
 
 
-@pytest.mark.parametrize("first_call", ["commit", "produce"])
+@first_call_after_the_cut(soak="produce")
 def test_the_client_reports_the_power_cut_and_recovers(
     machine: PoweredMachine, opened: Opened, first_call: str
 ) -> None:

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.campaigns import campaign_size
 from tests.support.jvm.streams_app import CountWords
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.fixtures import Opened
@@ -24,6 +25,8 @@ from tests.system.crash.rounds import PoweredMachine
 from tests.system.crash.test_client_power_cut import cut_power, machine
 
 __all__ = ("machine",)
+
+CUTS = campaign_size("SEALOG_STREAMS_POWER_CUTS", 1, soak=2)
 
 
 @pytest.fixture
@@ -36,7 +39,7 @@ def test_counts_are_exact_across_power_cuts(machine: PoweredMachine, stream: Str
     with CountWords(
         machine.broker.address, stream.application, stream.source, stream.sink, tmp_path / "state"
     ) as app:
-        for _ in range(2):
+        for _ in range(CUTS):
             stream.write(500)
             stream.read_more(100, app)
             stream.pause_in_a_transaction(app)

@@ -21,6 +21,8 @@ from tests.system.cluster.harness.brokers import STABLE_LEADERS
 from tests.system.operations.site import Site, http, single_broker, three_nodes, until
 from wire.admin.multi_producer import Member
 
+pytestmark = pytest.mark.xdist_group("admin-api")  # one broker and one cluster for all tests
+
 
 @pytest.fixture(scope="module", params=["single broker", "three nodes"])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:

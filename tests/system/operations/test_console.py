@@ -11,6 +11,8 @@ from playwright.sync_api import Page, expect
 from tests.system.operations.browser import chromium_page
 from tests.system.operations.site import Site, single_broker
 
+pytestmark = pytest.mark.xdist_group("console")  # one browser for all tests
+
 HOSTILE = '<img src=x onerror="document.title=`hacked`"><script>document.title=`hacked`</script>'
 
 

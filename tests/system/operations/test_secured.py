@@ -24,6 +24,8 @@ from tests.system.operations.site import http, single_broker, until
 from tests.system.security.secure_broker import PASSWORD, SecureBroker
 from wire.apis import ApiKey
 
+pytestmark = pytest.mark.xdist_group("secured-admin-api")  # one cluster for all tests
+
 
 class Node(SecureBroker):
     """A secured broker with an admin listener."""

@@ -13,6 +13,8 @@ from wire.apis import ApiKey
 from wire.client import AuthenticationError, Connection
 from wire.errors import ErrorCode
 
+pytestmark = pytest.mark.xdist_group("secured-cluster")  # one cluster for all tests
+
 
 def can_log_in(node, security=None):
     try:

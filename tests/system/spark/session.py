@@ -12,13 +12,12 @@ from pyspark.sql import SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 from tests.support.broker_process import CHECKOUT
+from tests.support.jvm.java import QUICK_START
 
 T = TypeVar("T")
 _CONF = Path(__file__).parent / "conf"
-_JAVA_OPTIONS = (
-    "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemote"
-)
-"""These JVMs spend most of their short lives loading classes."""
+_JAVA_OPTIONS = " ".join((*QUICK_START, "-XX:ReservedCodeCacheSize=240m", "-XX:NewSize=192m"))
+"""Without the optimizing compiler the code cache defaults to 48 MB, which is too small for Spark."""
 
 
 def spark_environment() -> dict[str, str]:

@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 
 import pandas as pd
@@ -19,6 +20,7 @@ from tests.system.spark.harness.jars import delta_jars
 from tests.system.spark.session import spark_environment
 
 
+@cache
 def correct_results(count: int = 1_000) -> tuple[pd.DataFrame, pd.DataFrame, pd.DataFrame, pd.DataFrame]:
     """Return the flights, and the correct cleaned flights, delays in the topic and delays in the table."""
     frame = flights(count)

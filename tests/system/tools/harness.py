@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from tests.support import shim
 from tests.support.broker_process import CHECKOUT, BrokerProcess
-from tests.support.jvm.java import jars
+from tests.support.jvm.java import QUICK_START, jars
 from tests.support.jvm.kafka_process import CACHE
 from tests.support.toolchains import require_program
 from tests.system.cluster.harness.brokers import Brokers
@@ -25,7 +25,7 @@ from tests.system.cluster.harness.brokers import Brokers
 T = TypeVar("T")
 
 DEADLINE_S = 180.0
-JAVA = ("java", "-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
+JAVA = ("java", "-Xmx384m", *QUICK_START)
 REPLICATED = {"min.insync.replicas": "2"}
 
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.campaigns import sized
 from tests.support.jvm.java import class_path
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.tools.harness import (
@@ -112,7 +113,7 @@ def test_nodes_are_killed_before_the_commit(tmp_path: Path, naming: str) -> None
         Brokers(tmp_path) as cluster,
         running_job(cluster.bootstrap, tmp_path, replicas=3, naming=naming) as job,
     ):
-        for kill_controller in (True, False):
+        for kill_controller in sized([True], soak=[True, False]):
             with job.between_checkpoint_and_commit():
                 controller = cluster.leader()
                 victim = next(node for node in cluster.nodes if (node == controller) is kill_controller)

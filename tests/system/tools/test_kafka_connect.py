@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.broker_process import free_port
+from tests.support.campaigns import sized
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.tools.harness import (
     DEADLINE_S,
@@ -25,6 +26,8 @@ from tests.system.tools.harness import (
 )
 
 GUIDE = "kafka-connect.md"
+FAST_START = "plugin.discovery=service_load\n"
+"""Skips a scan of the class path for plugins."""
 SOURCE_TASK_STARTED = "{id=orders-source-0} Source task finished initialization and start"
 INTERNAL_TOPICS = ("connect-configs", "connect-offsets", "connect-status")
 
@@ -68,7 +71,7 @@ def running_worker(bootstrap: str, directory: Path) -> Iterator[Worker]:
     url = f"http://127.0.0.1:{free_port()}"
     addresses = {"sealog-0:9092,sealog-1:9092,sealog-2:9092": bootstrap, "http://localhost:8083": url}
     properties = directory / "worker.properties"
-    properties.write_text(guide_block(GUIDE, properties.name, addresses))
+    properties.write_text(guide_block(GUIDE, properties.name, addresses) + FAST_START)
     main = "org.apache.kafka.connect.cli.ConnectDistributed"
     with Jvm(f"{libraries('connect')}/*", main, properties, directory=directory) as jvm:
         yield Worker(jvm, url)
@@ -107,7 +110,7 @@ class SourceFile:
             thread.join()
 
 
-def test_an_exactly_once_source_survives_the_failure_of_each_node(tmp_path: Path) -> None:
+def test_an_exactly_once_source_survives_node_failures(tmp_path: Path) -> None:
     source, copy = SourceFile(tmp_path / "orders.txt"), tmp_path / "copy.txt"
     paths = {"/data": str(tmp_path)}
     source_config = json.loads(guide_block(GUIDE, "orders-source.json", paths))
@@ -131,7 +134,7 @@ def test_an_exactly_once_source_survives_the_failure_of_each_node(tmp_path: Path
             assert topic_settings(cluster.bootstrap, topic)["min.insync.replicas"] == "2", topic
 
         with source.growing():
-            for node in cluster.nodes:
+            for node in sized([cluster.leader()], soak=cluster.nodes):
                 wait_for_line(source.lines[-1])
                 cluster.kill(node)
                 cluster.leader()

@@ -120,7 +120,7 @@ def unread(bootstrap: str, offsets: dict[int, int]) -> set[bytes]:
 def migration(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Migration]:
     directory = tmp_path_factory.mktemp("migration")
     class_path = f"{libraries('connect')}/*"
-    kafka = KafkaProcess(directory / "kafka", env={"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1"})
+    kafka = KafkaProcess(directory / "kafka")
     kafka.start_timeout_s = DEADLINE_S
     with kafka, Brokers(directory) as cluster:
         for topic, settings in TOPICS.items():

@@ -21,6 +21,7 @@ class ConfluentProducer(Producer):
     def __init__(self, producer: confluent_kafka.Producer) -> None:
         self._producer: Any = producer
         self._failures: list[confluent_kafka.KafkaError] = []
+        self._topics: set[str] = set()
 
     def init_transactions(self) -> None:
         self._producer.init_transactions(CALL_TIMEOUT_S)
@@ -41,6 +42,10 @@ class ConfluentProducer(Producer):
         key: bytes | None = None,
         headers: Sequence[tuple[str, bytes]] = (),
     ) -> None:
+        if topic not in self._topics:
+            # Once it is connected, librdkafka looks up a new topic only at its next scan, up to a second later.
+            self._producer.list_topics(topic, CALL_TIMEOUT_S)
+            self._topics.add(topic)
         self._producer.produce(
             topic, value, key=key, partition=partition, headers=list(headers), on_delivery=self._delivered
         )

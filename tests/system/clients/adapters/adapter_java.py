@@ -3,14 +3,14 @@
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.jvm.java import class_path
+from tests.support.jvm.java import QUICK_START, class_path
 from tests.support.jvm.kafka_process import require_kafka
 from tests.system.clients.adapters.remote import RemoteClient
 
 SOURCES = Path(__file__).parents[1] / "drivers" / "java"
 
 # Send the JVM's own output, such as thread dumps, to stderr, because stdout carries the driver protocol.
-JAVA = ("java", "-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-XX:+DisplayVMOutputToStderr")
+JAVA = ("java", "-Xmx256m", *QUICK_START, "-XX:+DisplayVMOutputToStderr")
 
 
 class Java(RemoteClient):

@@ -36,7 +36,7 @@ def groups_are_added(side: Side, version: int) -> None:
 # -- TxnOffsetCommit
 
 
-@case(served("txn_offset_commit"))
+@case(served("txn_offset_commit"), always=True)
 def offsets_in_the_wrong_state(side: Side, version: int) -> None:
     topic = side.topic()
     group = side.name("group")

@@ -7,3 +7,6 @@ streaming query starts several.
 import sys
 
 sys.path[:] = [entry for entry in sys.path if not entry.endswith(("pyspark.zip", "-src.zip", ".jar"))]
+
+# The message schemas import this testing library if it is installed, which would take half a second in each process.
+sys.modules["hypothesis"] = None  # type: ignore[assignment]

@@ -8,11 +8,12 @@ from pathlib import Path
 import pyspark
 
 from tests.support.broker_process import free_port
+from tests.support.jvm.java import QUICK_START
 from tests.support.toolchains import require_program
 from tests.system.spark.harness.topics import wait_until
 from tests.system.spark.session import spark_environment
 
-SMALL_JAVA = ("-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1")
+SMALL_JAVA = ("-Xmx256m", *QUICK_START)
 
 
 @contextmanager

@@ -51,7 +51,8 @@ func openConsumer(request *protocol.Request) (protocol.Handle, error) {
 	if err != nil {
 		return nil, err
 	}
-	admin, err := sarama.NewClusterAdminFromClient(client)
+	// On a shared connection, each of its requests would wait for the pending fetch.
+	admin, err := sarama.NewClusterAdmin([]string{request.Bootstrap}, config)
 	return &consumer{
 		request: request,
 		client:  client,
@@ -273,5 +274,6 @@ func (c *consumer) close() {
 	if c.offsets != nil {
 		_ = c.offsets.Close()
 	}
+	_ = c.admin.Close()
 	_ = c.client.Close()
 }
