@@ -25,10 +25,13 @@ RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 class ClusterMachine(Machine):
     """Also acts as the node's peer transport and request forwarder."""
 
-    def __init__(self, number: int, peers: Peers, *args: Any, **named: Any) -> None:
+    def __init__(
+        self, number: int, peers: Peers, on_reboot: Callable[[], None], *args: Any, **named: Any
+    ) -> None:
         super().__init__(*args, **named)
         self.number = number
         self._peers = peers
+        self._on_reboot = on_reboot
         self._known: set[int] = set()
 
     # -- lifecycle
@@ -55,6 +58,12 @@ class ClusterMachine(Machine):
         self.member.advertised = (self.name, 9092)
         self.member.start()
         self._ready()
+
+    def die(self, how: str, keep: str = "random") -> None:
+        boots = self.boots
+        super().die(how, keep)
+        if self.boots != boots:
+            self._on_reboot()
 
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
         """Stop cleanly, serving clients until the leaderships are transferred."""

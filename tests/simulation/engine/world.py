@@ -15,7 +15,7 @@ from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
 from tests.simulation.engine.peers import Peers
 from tests.simulation.engine.plan import Plan
-from tests.simulation.history import Event
+from tests.simulation.history import Event, NodeRebooted
 
 
 class Trace:
@@ -71,7 +71,8 @@ class World:
         return self.plan.nodes > 1
 
     def _machine(self, number: int) -> Machine:
-        make = partial(ClusterMachine, number, self.peers) if self.is_cluster else Machine
+        on_reboot = partial(self.note, NodeRebooted())
+        make = partial(ClusterMachine, number, self.peers, on_reboot) if self.is_cluster else Machine
         return make(
             self.loop,
             self.network,

@@ -20,6 +20,7 @@ from tests.simulation.history.history_events import (
     FinalOffset,
     FinalRead,
     ListRead,
+    NodeRebooted,
     OffsetListed,
     OffsetSeen,
     OffsetsSent,
@@ -83,6 +84,7 @@ class History:
         self.running_reads: list[tuple[int, Read]] = []
         self.offsets_listed: list[tuple[int, OffsetListed]] = []
         self.offsets_seen: list[OffsetSeen] = []
+        self.reboots: list[int] = []
         self.deleted: set[str] = set()
         self.compacted: set[str] = set()
         self.reads: dict[tuple[Partition, bool], FinalRead] = {}
@@ -145,6 +147,8 @@ class History:
                 self.offsets_listed.append((number, event))
             case OffsetSeen():
                 self.offsets_seen.append(event)
+            case NodeRebooted():
+                self.reboots.append(number)
             case Deleted():
                 self.deleted.add(event.topic)
             case Compacted():

@@ -193,6 +193,11 @@ class Compacted:
 
 
 @dataclass(frozen=True, slots=True)
+class NodeRebooted:
+    """A node of a cluster has lost the data that it had not flushed."""
+
+
+@dataclass(frozen=True, slots=True)
 class FinalRead:
     """All records of a final read from the log start, and the position that it reached."""
 
@@ -244,4 +249,4 @@ ClientEvent = (
     | Deleted
     | Compacted
 )
-Event = ClientEvent | FinalRead | FinalEnds | FinalOffset
+Event = ClientEvent | NodeRebooted | FinalRead | FinalEnds | FinalOffset

@@ -18,6 +18,7 @@ from tests.simulation.history import (
     FinalEnds,
     FinalOffset,
     FinalRead,
+    NodeRebooted,
     OffsetListed,
     OffsetSeen,
     OffsetsSent,
@@ -150,6 +151,18 @@ def test_lso_stuck_at_a_finished_transaction(end: str) -> None:
     last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
     assert kinds([*over, replace(held, begun=len(over) - 1), *last]) == []
     assert kinds([*over, held, *last]) == [violations.HELD_BACK]
+
+
+@pytest.mark.parametrize("end", ["commit", "abort"])
+@pytest.mark.parametrize("durable", [False, True])
+@pytest.mark.parametrize("reboot_at", [1, 3, 5], ids=["before the write", "while open", "after the end"])
+def test_only_an_abort_across_a_reboot_may_leave_an_orphan(end: str, durable: bool, reboot_at: int) -> None:
+    over = [Begun("p", 1, 0, durable), *txn(1, (0, 0, "x"), end=end)[1:]]
+    over.insert(reboot_at, NodeRebooted())
+    held = read(0, 0, end=1, stable=0, begun=len(over))
+    last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
+    is_orphan = (end, durable, reboot_at) == ("abort", False, 3)
+    assert kinds([*over, held, *last], replicated=True) == ([] if is_orphan else [violations.HELD_BACK])
 
 
 def test_lso_stuck_at_a_non_transactional_record() -> None:

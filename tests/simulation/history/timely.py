@@ -279,9 +279,21 @@ def _why_finished(
     assert sent.txn is not None
     txn = history.txns[sent.producer, sent.txn]
     over_at = [txn.ended_at, history.fenced_at(sent.producer, txn.instance)]
-    if any(number is not None and number < begun for number in over_at):
+    ended_at = min((number for number in over_at if number is not None), default=begun)
+    if ended_at < begun and not _may_be_orphan(history, sent, txn, ended_at):
         return HELD_BACK
     return TORN_IN_TIME if seen_at.get((sent.producer, sent.txn), begun) < begun else None
+
+
+def _may_be_orphan(history: History, sent: Sent, txn: Txn, ended_at: int) -> bool:
+    """Return whether the record was aborted by a coordinator that may have lost its Join. C6 has this exception.
+
+    The final checks still require that the last stable offset passes it in the end.
+    """
+    if txn.durable or txn.commit_acked or sent.value in history.visible:
+        return False
+    sent_at, _ = history.sent[sent.value]
+    return any(sent_at < number < ended_at for number in history.reboots)
 
 
 def _check_offsets_seen(history: History, found: list[Violation]) -> None:
