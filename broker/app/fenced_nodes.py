@@ -26,10 +26,7 @@ from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    read_file,
-    replace_file,
-)
+from storage.io.small_files import read_file, replace_file
 
 log = logging.getLogger("sealog")
 

@@ -21,12 +21,7 @@ from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Future
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    read_file,
-    replace_file,
-    with_crc,
-    without_crc,
-)
+from storage.io.small_files import read_file, replace_file, with_crc, without_crc
 
 log = logging.getLogger("sealog")
 

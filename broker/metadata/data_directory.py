@@ -9,10 +9,7 @@ import re
 from typing import Final
 
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    read_file,
-    replace_file,
-)
+from storage.io.small_files import read_file, replace_file
 from storage.segment.files import ancestors
 
 FORMAT_VERSION: Final = 3

@@ -15,9 +15,7 @@ from crc32c import crc32c
 from storage.cleanup.compaction_job import JobSegment
 from storage.io.disk import Disk
 from storage.io.disk_guard import check_space
-from storage.io.small_files import (
-    write_anew,
-)
+from storage.io.small_files import write_anew
 from storage.log.replicated.entry_reader import read_entries
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (

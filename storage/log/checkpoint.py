@@ -13,10 +13,7 @@ from typing import Any, Final, Literal, NamedTuple
 from crc32c import crc32c
 
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    read_file,
-    write_anew,
-)
+from storage.io.small_files import read_file, write_anew
 from storage.log.partition import PartitionLog
 from storage.segment.format import TEMPORARY_SUFFIX, checkpoint_name, decode_checkpoint, encode_checkpoint
 from storage.segment.numbering import BYTES_PER_POSITION, Numbering

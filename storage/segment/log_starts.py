@@ -19,9 +19,7 @@ import msgpack
 from crc32c import crc32c
 
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    read_file,
-)
+from storage.io.small_files import read_file
 from storage.segment.format import LOG_STARTS_NAME, CorruptLog, UnknownFormat
 
 LOG_STARTS_VERSION: Final = 1

@@ -25,10 +25,7 @@ from crc32c import crc32c
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    create_anew,
-    read_file,
-)
+from storage.io.small_files import create_anew, read_file
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, UnknownFormat, sidecar_path
 
 SIDECAR_VERSION: Final = 1

@@ -16,9 +16,7 @@ from typing import Final
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    create_anew,
-)
+from storage.io.small_files import create_anew
 from storage.segment.files import ancestors
 from txn.store import frames
 from txn.store.core.ops import Value

@@ -14,9 +14,7 @@ import msgpack
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    create_anew,
-)
+from storage.io.small_files import create_anew
 from txn.store import frames
 from txn.store.core.ops import RESERVED, Record, Value
 from txn.store.core.schema import Options

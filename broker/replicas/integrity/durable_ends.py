@@ -20,13 +20,7 @@ import msgspec
 from broker.replicas.manager import ReplicaManager
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    read_file,
-    replace_file,
-    with_crc,
-    without_crc,
-    write_anew,
-)
+from storage.io.small_files import read_file, replace_file, with_crc, without_crc, write_anew
 
 log = logging.getLogger("sealog")
 

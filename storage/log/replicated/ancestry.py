@@ -31,12 +31,7 @@ from typing import Final, NamedTuple
 import msgpack
 
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    read_file,
-    then,
-    with_crc,
-    without_crc,
-)
+from storage.io.small_files import read_file, then, with_crc, without_crc
 from storage.log.replicated.compacted_names import (
     Compacted,
     Names,

@@ -16,14 +16,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    read_file,
-    replace_file,
-    then,
-    with_crc,
-    without_crc,
-    write_anew,
-)
+from storage.io.small_files import read_file, replace_file, then, with_crc, without_crc, write_anew
 from storage.segment.format import COMPACTED_NAME, TEMPORARY_SUFFIX, CorruptLog, unpack
 
 Done = Callable[[OSError | None], None]

@@ -22,10 +22,7 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from storage.io.disk import Disk, File
-from storage.io.small_files import (
-    replace_file,
-    then,
-)
+from storage.io.small_files import replace_file, then
 from storage.log.replicated.ancestry import NONE, Ancestry, check_copy, is_whole
 from storage.log.replicated.chain_writer import make_child
 from storage.log.replicated.compacted_names import (

@@ -12,9 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from storage.io.disk import Disk
-from storage.io.small_files import (
-    then,
-)
+from storage.io.small_files import then
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Ancestry, Done, Parent
 from storage.segment.cache import SegmentCache
