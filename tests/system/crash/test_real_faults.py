@@ -1,10 +1,8 @@
 """Machine faults against a real broker process.
 
 Covers a full disk, failing flushes, a paused process, file descriptor exhaustion, clock changes, and kills during
-starts,
-segment rolls, splits and snapshots. SEALOG_STOP_SECONDS sets the length of the pause, and SEALOG_KILLS_AT the
-number of
-kills of each kind.
+starts, segment rolls, splits and snapshots. SEALOG_STOP_SECONDS sets the length of the pause, and SEALOG_KILLS_AT the
+number of kills of each kind.
 """
 
 from __future__ import annotations
@@ -389,7 +387,10 @@ def test_kills_at_chosen_system_calls_lose_nothing(tmp_path: Path, midst: str) -
                 killer = threading.Timer(chance.uniform(0.05, 0.5), broker.sigkill)
                 killer.start()
                 try:
-                    keyed_load(raw, writing) if midst == "compaction" else plain_load(raw, writing)
+                    if midst == "compaction":
+                        keyed_load(raw, writing)
+                    else:
+                        plain_load(raw, writing, changes_layout=midst == "split")
                 finally:
                     killer.join()
             if midst == "start":
@@ -398,6 +399,8 @@ def test_kills_at_chosen_system_calls_lose_nothing(tmp_path: Path, midst: str) -
                     time.sleep(chance.uniform(0.0, 0.6))
                     broker.sigkill()
         stop.set()
+        if midst == "split":
+            beside.join()  # The check must not overlap a split.
         broker.start()
         if midst == "compaction":
             check_keys(broker, writing)
@@ -408,10 +411,12 @@ def test_kills_at_chosen_system_calls_lose_nothing(tmp_path: Path, midst: str) -
         broker.end()
 
 
-def plain_load(raw: RawKafka, writing: Writing) -> None:
+def plain_load(raw: RawKafka, writing: Writing, *, changes_layout: bool) -> None:
+    # A split or merge raises the leader epoch, so a write that overlaps one can get a retriable error.
+    expected = (OK, ErrorCode.not_leader_or_follower) if changes_layout else (OK,)
     number = 0
     while True:
-        assert writing.write(raw) is OK
+        assert writing.write(raw) in expected
         # Also write to the metadata store.
         number += 1
         raw.call(
