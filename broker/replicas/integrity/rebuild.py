@@ -136,7 +136,8 @@ class RebuildDriver:
             if not self.groups:
                 self._delete_damaged_files()
                 await self._marked.wait()
-            while self.groups:
+            # A node that has lost its data marks its ranges only some time after its metadata has been rebuilt.
+            while self.groups or not self._manager.has_opened_all:
                 await sleep(self._host.scheduler, PASS_INTERVAL_MS)
                 waiting = [number for number in sorted(self.groups) if number in self._manager.hosted]
                 await self._resume_ranges([number for number in waiting if self._needs_peers(number)])
