@@ -13,6 +13,7 @@ from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
+from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut, SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.keyed_chains import KEYS, KeyedChain, KeyedRange, compact, last_values, records
@@ -109,15 +110,7 @@ def test_deleted_value_is_removed_before_its_tombstone() -> None:
     assert (0, b"k1") not in last_values(reopened(child.disk, child))
 
 
-@pytest.mark.parametrize(
-    "keep",
-    [
-        "none",
-        "random",
-        pytest.param("all", marks=pytest.mark.soak),
-        pytest.param("sectors", marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.parametrize("keep", sized(["none", "random"], soak=["none", "random", "all", "sectors"]))
 def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -> None:
     whole = child_of(retired(), 0)
     before, old = shape(whole.replica), records(whole.replica)
@@ -425,15 +418,7 @@ def test_joined_segment_replaces_its_parts() -> None:
     assert whole_shape(again) == before
 
 
-@pytest.mark.parametrize(
-    "keep",
-    [
-        "none",
-        "random",
-        pytest.param("all", marks=pytest.mark.soak),
-        pytest.param("sectors", marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.parametrize("keep", sized(["none", "random"], soak=["none", "random", "all", "sectors"]))
 def test_crash_during_a_join_leaves_the_parts_or_the_joined_segment(keep: str) -> None:
     before = whole_shape(small().replica)
     seen = {3: 0, 5: 0}

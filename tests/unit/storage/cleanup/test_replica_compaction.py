@@ -11,6 +11,7 @@ from storage.log.replicated.compacted_names import read_names
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
 from storage.segment.sidecar import Aborted
+from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut, SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.keyed_chains import (
@@ -121,15 +122,7 @@ def test_compacted_replica_still_works_as_a_raft_log() -> None:
     assert shape(reopened(chain.disk)) == before
 
 
-@pytest.mark.parametrize(
-    "keep",
-    [
-        "none",
-        "random",
-        pytest.param("all", marks=pytest.mark.soak),
-        pytest.param("sectors", marks=pytest.mark.soak),
-    ],
-)
+@pytest.mark.parametrize("keep", sized(["none", "random"], soak=["none", "random", "all", "sectors"]))
 def test_a_crash_at_any_change_leaves_the_old_files_or_the_new_ones(keep: str) -> None:
     whole = KeyedChain()
     before, old = shape(whole.replica), records(whole.replica)

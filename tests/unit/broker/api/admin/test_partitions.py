@@ -10,6 +10,7 @@ import pytest
 from broker.config.broker_config import Limits
 from broker.metadata.data_directory import METADATA_DIRECTORY
 from storage.recovery.check import check_directory
+from tests.support.campaigns import sized
 from tests.support.sim.admin import delete_topic, grow, grow_fields, run_iterations, send
 from tests.support.sim.layout import replicas, segment_paths, segments_in_use, topic_directories
 from tests.support.sim.node import ConnectionClosed, SimClient, SimNode, batch
@@ -82,12 +83,7 @@ def test_repeated_growth_with_segment_rolls_in_every_range() -> None:
 
 @pytest.mark.parametrize(
     "ending",
-    [
-        "kill",
-        "cut_power-prefix",
-        pytest.param("cut_power-none", marks=pytest.mark.soak),
-        pytest.param("cut_power-all", marks=pytest.mark.soak),
-    ],
+    sized(["kill", "cut_power-prefix"], soak=["kill", "cut_power-prefix", "cut_power-none", "cut_power-all"]),
 )
 def test_adding_partitions_is_atomic_under_crashes(ending: str) -> None:
     """Kills the process or cuts the power at each event-loop iteration, from the request until after its response."""
