@@ -38,7 +38,7 @@ class _Resolving(Struct, eq=False):
     """An aborted transaction, or committed ones with the same participants, which are resolved together."""
 
     transaction: Transaction
-    """The first of them."""
+    """The first transaction of the group. The others have the same outcome and participants."""
     keys: list[TxnKey]
     done: Callable[[], None] | None
     answered: set[int]

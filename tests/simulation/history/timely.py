@@ -286,9 +286,10 @@ def _why_finished(
 
 
 def _may_be_orphan(history: History, sent: Sent, txn: Txn, ended_at: int) -> bool:
-    """Return whether the record was aborted by a coordinator that may have lost its Join. C6 has this exception.
+    """Return whether the record's transaction was open during a node's reboot, and was then aborted.
 
-    The final checks still require that the last stable offset passes it in the end.
+    The coordinator may have forgotten this partition, whose leader then learns of the abort only when it asks (rule C6
+    in docs/design.md, "Reads"). The final checks still require that the last stable offset passes the record.
     """
     if txn.durable or txn.commit_acked or sent.value in history.visible:
         return False
