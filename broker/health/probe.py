@@ -168,6 +168,8 @@ class Probe:
                 node,
                 f"{node} is rebuilding {count} replica(s) from its peers{silent}",
             )
+        elif rebuilds.awaits_metadata and not lost:
+            yield Finding(Kind.REPLICA_REBUILDING, node, f"{node} is finding out which replicas it has lost")
         if (repair := rebuilds.recent_repair) is not None:
             yield Finding(Kind.DATA_REPAIRED, node, f"{node} has repaired {repair}")
 

@@ -86,6 +86,11 @@ class RebuildDriver:
         return self._hard_states.rebuilding
 
     @property
+    def awaits_metadata(self) -> bool:
+        """Whether this node lost its data and has yet to learn which ranges it had. `groups` may lack those."""
+        return self._hard_states.marks_new_slots
+
+    @property
     def without_source(self) -> set[int]:
         """Those of `groups` in which a majority of the replicas has no intact log."""
         return self._without_source.intersection(self.groups)
@@ -136,8 +141,7 @@ class RebuildDriver:
             if not self.groups:
                 self._delete_damaged_files()
                 await self._marked.wait()
-            # A node that has lost its data marks its ranges only some time after its metadata has been rebuilt.
-            while self.groups or not self._manager.has_opened_all:
+            while self.groups or self.awaits_metadata:
                 await sleep(self._host.scheduler, PASS_INTERVAL_MS)
                 waiting = [number for number in sorted(self.groups) if number in self._manager.hosted]
                 await self._resume_ranges([number for number in waiting if self._needs_peers(number)])

@@ -8,13 +8,16 @@ import pytest
 
 from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
 from broker.monitoring.problems import Kind
+from broker.peers.membership import CommitIndexRequest
 from broker.replicas.raft.damaged_files import DAMAGED
 from broker.replicas.raft.generations import INTERVAL_MS
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendResponse, PreVoteResponse, VoteRequest, VoteResponse
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, values_in, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.campaigns import campaign_size
+from tests.support.peer_messages import peer_message
 from txn.store.frames import HEADER_BYTES
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -89,6 +92,29 @@ def test_a_node_is_rebuilt_and_then_carries_the_quorum(loss: str, role: int) -> 
     assert [one for one, member in cluster.members.items() if member.rebuilds.recent_repair] == [node]
     cluster.cut_power((node + 1) % 3)
     write_more([Writer(cluster, "later", 0)], 1)
+    assert_nothing_is_lost(cluster, writer)
+
+
+def test_a_wiped_node_reports_its_rebuild_until_its_ranges_are_rebuilt_too(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cluster, writer = cluster_with_records()
+    node, finished = roles(cluster)[1], "waiting for a rebuild any more"
+    # The node creates its range replicas only after the answer to this request.
+    cluster.lost = lambda source, group, message: isinstance(peer_message(message), CommitIndexRequest)
+    cluster.replace_disk(node, None)
+    rebuilds = cluster.members[node].rebuilds
+    cluster.run_until(lambda: rebuilds.groups)
+    cluster.run_until(lambda: not rebuilds.groups)
+    cluster.advance(1_000)
+    assert group_of(cluster) not in cluster.members[node].replica_manager.hosted
+    assert finished not in caplog.text
+    assert Kind.REPLICA_REBUILDING in problems(cluster, node)
+
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: finished in caplog.text)
+    assert not problems(cluster, node)
+    cluster.cut_power(roles(cluster)[0])
     assert_nothing_is_lost(cluster, writer)
 
 
