@@ -63,7 +63,7 @@ def main() -> None:
 @click.option(
     "--quick",
     is_flag=True,
-    help="Measure every target in about 8 minutes, with more noise. The full run takes over an hour.",
+    help="Measure every target within 10 minutes, with more noise. The full run takes about an hour.",
 )
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")

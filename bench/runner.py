@@ -17,7 +17,7 @@ from bench.report import Report
 from bench.setting import Setting
 from bench.workloads import ON_SHARED_BROKERS, WORKLOADS
 
-WARMUP_TRANSACTIONS = {"TINY": 2, "QUICK": 45_000, "FULL": 200_000}
+WARMUP_TRANSACTIONS = {"TINY": 2, "QUICK": 45_000, "FULL": 150_000}
 """By size: what a shared Kafka broker runs before anything is measured. Its JIT compiler rests after about 35,000."""
 TIME_LIMIT_S = {"TINY": 300, "QUICK": 420, "FULL": 3600}
 """By size: when a workload counts as hung. Starting and warming up a broker has a limit of its own."""

@@ -58,7 +58,7 @@ _ONE, _TWELVE = (tuple(Case(1024, partitions, ms) for ms in (0, 10, 100)) for pa
 _OTHERS = ((Case(100, 1),), (Case(100, 12),), (Case(1024, 12, 0, "lz4"),), (Case(1024, 12, 0, "zstd"),))
 TINY = {"groups": ((Case(1024, 1), Case(100, 2, 10, "lz4")),), "megabytes": 1, "rounds": 1, "reads": 1}
 QUICK = {"groups": (_ONE[:1], _TWELVE[:1], *_OTHERS[:2]), "megabytes": 80, "rounds": 3, "reads": 3}
-FULL = {"groups": (_ONE, _TWELVE, *_OTHERS), "megabytes": 500, "rounds": 3, "reads": 3}
+FULL = {"groups": (_ONE, _TWELVE, *_OTHERS), "megabytes": 200, "rounds": 3, "reads": 3}
 
 
 def run(

@@ -26,7 +26,7 @@ QUICK = {
     "rounds": 2,
     "optimizing": False,
 }
-FULL = {"producers": (1, 16), "seconds": 6.0, "warmup_s": 300.0, "megabytes": 150, "rounds": 3}
+FULL = {"producers": (1, 16), "seconds": 4.0, "warmup_s": 300.0, "megabytes": 150, "rounds": 3}
 
 SINGLE = "sealog, single broker"
 TOPIC = "txn"

@@ -12,7 +12,7 @@ from bench.workloads.turns import PARTITIONS, TOPIC, TXN
 WIDTH = 4
 TINY = {"producers": (1, 2), "seconds": 0.3, "rounds": 1}
 QUICK = {"producers": (64,), "seconds": 2.0, "rounds": 3}
-FULL = {"producers": (1, 16, 64), "seconds": 5.0, "rounds": 3}
+FULL = {"producers": (1, 16, 64), "seconds": 4.0, "rounds": 3}
 
 
 def run(setting: Setting, *, producers: tuple[int, ...], seconds: float, rounds: int) -> Result:

@@ -10,7 +10,7 @@ from bench.setting import KAFKA_TUNED, Samples, Setting, alternate
 
 TINY = {"turns": 3, "warmup": 1, "rounds": 1}
 QUICK = {"turns": 200, "warmup": 100, "rounds": 2}
-FULL = {"turns": 800, "warmup": 200, "rounds": 5}
+FULL = {"turns": 400, "warmup": 100, "rounds": 3}
 
 
 def run(setting: Setting, *, turns: int, warmup: int, rounds: int) -> Result:

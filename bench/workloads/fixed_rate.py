@@ -11,7 +11,7 @@ from bench.workloads.turns import PARTITIONS, TOPIC, TXN
 
 TINY = {"rates": (50,), "producers": 2, "seconds": 0.2, "rounds": 1}
 QUICK = {"rates": (300, 1000), "producers": 32, "seconds": 3.5, "rounds": 1, "with_flush": False}
-FULL = {"rates": (100, 300, 1000, 2000), "producers": 64, "seconds": 15.0, "rounds": 3}
+FULL = {"rates": (300, 1000, 2000), "producers": 64, "seconds": 7.0, "rounds": 2}
 
 WIDTH = 4
 PERCENTILES = (50, 90, 99, 99.9)

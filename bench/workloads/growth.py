@@ -33,7 +33,7 @@ QUICK = {
     "seconds": 0.25,
     "rounds": 3,
 }
-FULL = {"steps": STEPS, "seconds": 0.6, "rounds": 5}
+FULL = {"steps": STEPS, "seconds": 0.4, "rounds": 5}
 
 FLAT = 1.5
 """The largest acceptable ratio of latency at the last step to latency on an unloaded broker."""

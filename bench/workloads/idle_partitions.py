@@ -7,7 +7,7 @@ from bench.setting import KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Setting, alternate, 
 
 TINY = {"partitions": 20, "seconds": 0.2, "rounds": 1}
 QUICK = {"partitions": 2_000, "seconds": 1.5, "rounds": 2}
-FULL = {"partitions": 2_000, "seconds": 5.0, "rounds": 5}
+FULL = {"partitions": 2_000, "seconds": 3.0, "rounds": 3}
 
 TOPIC = "mostly-idle"
 ACTIVE = 10

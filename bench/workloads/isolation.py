@@ -23,7 +23,7 @@ from wire.records.encoding import Record, build_batch
 
 TINY = {"nodes": (1,), "megabytes": 1, "seconds": 0.2, "rounds": 1}
 QUICK = {"nodes": (1, 3), "megabytes": 30, "seconds": 1.5, "rounds": 2}
-FULL = {"nodes": (1, 3), "megabytes": 30, "seconds": 10.0, "rounds": 3}
+FULL = {"nodes": (1, 3), "megabytes": 30, "seconds": 5.0, "rounds": 3}
 
 TOPIC, SLOW_TOPIC = "bystander", "slow"
 DELAY_MS = 30

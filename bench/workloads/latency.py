@@ -16,7 +16,7 @@ from bench.workloads.turns import PLAIN, RESTED, TXN, measure, warm_up
 DELAY_MS = 5.0
 TINY = {"widths": (1, 2), "seconds": 0.02, "delayed_kafka_warmup_s": 0, "rounds": 1}
 QUICK = {"widths": (1, 50), "seconds": 0.35, "delayed_kafka_warmup_s": 0, "rounds": 3}
-FULL = {"widths": (1, 10, 50), "seconds": 1.0, "delayed_kafka_warmup_s": 30.0, "rounds": 5}
+FULL = {"widths": (1, 10, 50), "seconds": 0.5, "delayed_kafka_warmup_s": 20.0, "rounds": 5}
 
 Found = dict[tuple[str, int, str], Samples]
 

@@ -22,7 +22,7 @@ MODES = (PLAIN, TXN, COMMIT)
 
 TINY = {"rtts_ms": (1.0,), "widths": (1,), "seconds": 0.02, "warmup_s": 0.1, "rounds": 1}
 QUICK = {"rtts_ms": (1.0, 5.0), "widths": (1, 10), "seconds": 0.5, "warmup_s": 4.0, "rounds": 1}
-FULL = {"rtts_ms": (1.0, 5.0), "widths": (1, 10), "seconds": 0.7, "warmup_s": 12.0, "rounds": 3}
+FULL = {"rtts_ms": (1.0, 5.0), "widths": (1, 10), "seconds": 0.5, "warmup_s": 8.0, "rounds": 3}
 
 
 def run(

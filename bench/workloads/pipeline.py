@@ -11,7 +11,7 @@ from bench.setting import KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Samples, Setting, al
 
 TINY = {"records": 100, "rate": 100, "seconds": 0.1, "rounds": 1, "warmup_rounds": 0}
 QUICK = {"records": 40_000, "rate": 1_000, "seconds": 2.0, "rounds": 1, "warmup_rounds": 1}
-FULL = {"records": 500_000, "rate": 1_000, "seconds": 10.0, "rounds": 3, "warmup_rounds": 2}
+FULL = {"records": 200_000, "rate": 1_000, "seconds": 4.0, "rounds": 3, "warmup_rounds": 1}
 
 ENGINES = {"loop": "consume-transform-produce loop", "streams": "Kafka Streams, exactly_once_v2"}
 PARTITIONS = 4

@@ -25,7 +25,7 @@ USER = PASSWORD = "bench"
 PARTITIONS = 4
 TINY = {"megabytes": 1, "seconds": 0.3, "acls": 10, "rounds": 1}
 QUICK = {"megabytes": 200, "seconds": 4.0, "acls": 1_000, "rounds": 1}
-FULL = {"megabytes": 500, "seconds": 8.0, "acls": 1_000, "rounds": 3}
+FULL = {"megabytes": 200, "seconds": 4.0, "acls": 1_000, "rounds": 3}
 MEASURES = ("produce, MB/s", "consume, MB/s", "transactions/s, 16 producers")
 
 

@@ -21,7 +21,6 @@ Shape = tuple[int, int]
 
 PARTITIONS = 4
 FLUSH_DELAY_MS = 5.0
-_SHAPES: tuple[Shape, ...] = tuple((tasks, partitions) for tasks in (1, 4, 16) for partitions in (1, 12, 48))
 TINY = {"rows": 300, "rounds": 1, "warmup": 0, "shapes": ((1, 1), (2, 3)), "commits": 1, "delays_ms": (1.0,)}
 QUICK = {
     "rows": 150_000,
@@ -32,11 +31,11 @@ QUICK = {
     "delays_ms": (FLUSH_DELAY_MS,),
 }
 FULL = {
-    "rows": 500_000,
+    "rows": 300_000,
     "rounds": 3,
     "warmup": 1,
-    "shapes": _SHAPES,
-    "commits": 5,
+    "shapes": ((1, 1), (1, 48), (16, 1), (16, 48)),
+    "commits": 3,
     "delays_ms": (0.0, FLUSH_DELAY_MS),
 }
 
