@@ -34,11 +34,11 @@ def serve_commit_index(rpc: RpcEndpoint, metadata: MetadataGroup) -> None:
 
 async def catch_up(scheduler: Scheduler, rpc: RpcEndpoint, metadata: MetadataGroup) -> None:
     """Return once this node has applied the metadata up to a commit index that the leader has confirmed."""
-    if set(metadata.group.raft.membership) == {rpc.node_id}:
-        # The only member has every entry, and has applied them all when it begins to lead.
-        while metadata.role is not Role.LEADING:
-            await sleep(scheduler, SOLE_MEMBER_POLL_MS)
-        return
+    # The membership can change meanwhile: a node that is being rebuilt replays the time before its cluster grew.
+    while set(metadata.group.raft.membership) == {rpc.node_id}:
+        if metadata.role is Role.LEADING:
+            return  # The only member has every entry, and has applied them all when it begins to lead.
+        await sleep(scheduler, SOLE_MEMBER_POLL_MS)
     await sleep(scheduler, POLL_MS)  # no leader is known right after the start
     committed = await rpc.call(lambda: metadata.group.leader, CommitIndexRequest(), _RETRY)
     while metadata.replicated.applied_lsn < committed.index:

@@ -201,6 +201,23 @@ def test_a_node_that_was_added_later_is_rebuilt() -> None:
     assert_nothing_is_lost(cluster, writer)
 
 
+def test_the_first_node_of_a_cluster_that_has_grown_is_rebuilt() -> None:
+    """Its empty metadata log begins with a membership in which it is alone."""
+    cluster, writer = cluster_with_records(nodes=1, factor=1)
+    operator = Operator(cluster)
+    for node in (1, 2):
+        operator.wants("add", node)
+        cluster.come(node, [0])
+        operator.finish()
+    member = cluster.controller()
+    placement = member.node.controller.partition_placement
+    placement.set_replication_factor(member.topics.get("t"), 3, lambda error: None)
+    cluster.run_until(lambda: all(len(one.replicas) == 3 for one in member.topics.ranges.values()))
+    cluster.whole()
+    cluster.replace_disk(0)
+    assert_nothing_is_lost(cluster, writer)
+
+
 def test_a_wiped_node_gets_the_children_of_a_split_and_a_metadata_snapshot() -> None:
     cluster, writer = cluster_with_records(partitions=12, snapshot_log_bytes=1 << 10)
     layout(cluster, "split", "t", at=(1,))
