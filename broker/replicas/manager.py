@@ -447,6 +447,12 @@ class ReplicaManager:
         }
         return [self.hosted[group] for group in sorted(self._faulty)]
 
+    def last_term(self, hosted: HostedReplica) -> int:
+        """Return the term of the replica's last entry. If its log is not usable, return its current term instead."""
+        if hosted.stage is Stage.HERE and hosted.range is not None and hosted.range.group is not None:
+            return hosted.range.group.raft.log.last_term or 0
+        return self._hard_states.state(hosted.number).term
+
     def led(self) -> list[HostedReplica]:
         """Return the replicas that this node leads."""
         return [hosted for hosted in self.hosted.values() if self.leads(hosted)]

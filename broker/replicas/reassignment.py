@@ -93,6 +93,9 @@ class ReplicaReassigner:
             hosted = self._replica_manager.hosted.get(group)
             if hosted is None:
                 is_over = self._report_dropped(group)
+            elif hosted.has_failed and self._node_id not in hosted.record.holders:
+                self._leave(hosted)
+                is_over = False
             else:
                 is_over = hosted.stage is Stage.HERE and self._step(hosted)
                 if is_over:
@@ -180,8 +183,7 @@ class ReplicaReassigner:
 
     # fault point: move.leave-raft-group
     def _leave(self, hosted: HostedReplica) -> None:
-        assert hosted.range is not None
-        group = hosted.range.group
+        group = hosted.range.group if hosted.range is not None else None
         if group is not None and not group.raft.term:
             # The replica never left term 0, so it has neither voted nor acknowledged anything.
             self._replica_manager.depart(hosted.number)
@@ -193,11 +195,9 @@ class ReplicaReassigner:
     def _on_not_a_member(self, peer: int, message: NotAMember) -> None:
         number, term = message.group, message.term
         hosted = self._replica_manager.hosted.get(number)
-        if hosted is None or hosted.stage is not Stage.HERE or self._node_id in hosted.record.holders:
+        if hosted is None or self._node_id in hosted.record.holders:
             return
-        assert hosted.range is not None
-        group = hosted.range.group
         # A leader whose term is older than this log's last entry may not know of a later membership change.
-        if group is not None and term >= (group.raft.log.last_term or 0):
+        if hosted.stage in (Stage.HERE, Stage.FAILED) and term >= self._replica_manager.last_term(hosted):
             log.info("range group %d has moved away from this node", number)
             self._replica_manager.depart(number)

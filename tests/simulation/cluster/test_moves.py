@@ -16,7 +16,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
 from broker.metadata.node_registry import NodeState, is_removed
 from broker.metadata.placement import AddReplica, RemoveReplica
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
@@ -491,3 +491,27 @@ def test_range_below_its_replication_factor_is_reported_as_under_replicated():
     cluster.run_until(lambda: all(len(one) == 2 for one in holders(cluster).values()))
     cluster.scheduler.advance(30_000)
     assert problems() == ["range_under_replicated"]
+
+
+@pytest.mark.parametrize("operation", ["flush", "create"])
+def test_a_failed_replica_is_deleted_when_it_has_moved_away(operation):
+    cluster = SimRanges(1, nodes=4)
+    cluster.create_topic("t", 1)
+    (writer,) = written(cluster, "t", 1)
+    cluster.whole()
+    ((group, record),) = topic_ranges(cluster.controller()).items()
+    (spare,) = set(cluster.names) - set(record.replicas)
+    follower = min(set(record.replicas) - {cluster.leader("t", 0)[0]})
+    node = follower if operation == "flush" else spare
+    cluster.disks[node].fail(operation, directory(group), times=1_000)
+    manager = cluster.members[node].replica_manager
+    if operation == "flush":
+        writer.step()
+    else:
+        cluster.controller().node.controller.placement.moves.order(group, AddReplica("t 0", spare, "test"))
+    cluster.run_until(manager.faulty)
+    operator = Operator(cluster)
+    operator.wants("remove", node)
+    operator.finish(max_ms=30_000)
+    assert not manager.faulty()
+    assert not cluster.disks[node].list(directory(group))
