@@ -641,8 +641,8 @@ class ClusterNode:
 
     @property
     def has_started(self) -> bool:
-        """Whether this node has the current metadata and has opened its replicas."""
-        return self._has_caught_up and self.replica_manager.has_opened_all
+        """Whether this node has caught up with the metadata and has opened the replicas that it then had."""
+        return self.replica_manager.has_started
 
     def remote_controller(self) -> int | None:
         """The controller's node id; None if it is this node, unknown, or has not been heard from."""

@@ -74,6 +74,8 @@ class ReplicaManager:
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
         self.deleting: set[int] = set()
         """The groups whose files are being deleted. A replica that returns to this node is opened after that."""
+        self.has_started = False
+        """Set once the node has caught up and no replica waits to be opened. Later replicas do not clear it."""
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a replica may have been added to `faulty`."""
         self.recorded_durable_ends: dict[int, dict[int, int]] = {}
@@ -191,6 +193,7 @@ class ReplicaManager:
         self._has_caught_up = self._has_passed_barrier = True
         for group, lsn in list(self._deferred.items()):
             self.on_record(group, self._records[group], lsn)
+        self._wake()
         try:
             self._delete_without_slot()
         except OSError as error:
@@ -241,11 +244,6 @@ class ReplicaManager:
     # Opening.
 
     @property
-    def has_opened_all(self) -> bool:
-        """Whether no replica is waiting to be opened."""
-        return not self._queue and not self._deferred
-
-    @property
     def is_intact(self) -> bool:
         """Whether every replica is open or being removed, and none has failed."""
         return all(one.stage in (Stage.HERE, Stage.REMOVING) for one in self.hosted.values())
@@ -264,7 +262,9 @@ class ReplicaManager:
         self._wake()
 
     def _wake(self) -> None:
-        if self._queue and not self._is_open_due:
+        if not self._queue:
+            self.has_started |= self._has_passed_barrier
+        elif not self._is_open_due:
             self._is_open_due = True
             self._hard_states.when_all_durable(self._open_next)
 

@@ -65,6 +65,16 @@ def test_new_partitions_can_be_used_as_soon_as_the_response_arrives(flush_delay_
     assert end_offset(1) == (ErrorCode.none, 0)
 
 
+def test_the_broker_stays_ready_while_it_creates_replicas() -> None:
+    _, world = with_topic()
+    client, phases = world.client(), set()
+    number = client.send(ApiKey.CREATE_PARTITIONS, 3, topics=[{"name": "t", "count": 2, "assignments": None}])
+    while number not in client.answers:
+        world.scheduler.advance(0.5)
+        phases.add(world.member.monitor.phase)
+    assert phases == {"serving"}
+
+
 def test_flushed_records_that_are_gone_after_a_power_cut_stop_the_start() -> None:
     deployment, world = with_topic()
     replica = world.topics.get("t").partitions[0].log
