@@ -132,7 +132,10 @@ class RebuildDriver:
             intact = [state for state in states.values() if state.last_entry is not None]
             if intact:
                 configurations = max(intact, key=lambda state: state.last_entry or (0, 0)).configurations
-                self._resume(METADATA_GROUP, states, set().union(*configurations), configurations)
+                voters: set[int] = set().union(*configurations)
+                # `--peers` may name removed nodes, and the operator must not be told to start those.
+                self._silent -= nodes - voters
+                self._resume(METADATA_GROUP, states, voters, configurations)
 
     # Ranges.
 

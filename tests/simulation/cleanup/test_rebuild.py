@@ -218,6 +218,21 @@ def test_the_first_node_of_a_cluster_that_has_grown_is_rebuilt() -> None:
     assert_nothing_is_lost(cluster, writer)
 
 
+def test_a_rebuild_does_not_claim_to_wait_for_a_removed_node_in_its_peers() -> None:
+    cluster, _ = cluster_with_records(nodes=4)
+    operator = Operator(cluster)
+    operator.wants("remove", 3)
+    operator.finish()
+    cluster.whole()
+    cluster.replace_disk(0)
+    messages: set[str] = set()
+    while not cluster.members[0].has_started or problems(cluster, 0):
+        messages.update(problems(cluster, 0).values())
+        cluster.advance(20)
+    assert messages
+    assert not [one for one in messages if "node 3" in one]
+
+
 def test_a_wiped_node_gets_the_children_of_a_split_and_a_metadata_snapshot() -> None:
     cluster, writer = cluster_with_records(partitions=12, snapshot_log_bytes=1 << 10)
     layout(cluster, "split", "t", at=(1,))
