@@ -475,6 +475,7 @@ class ClusterNode:
         state = self._hard_states.state(METADATA_GROUP)
         self.metadata.join(self.host, state, Membership(frozenset(self.membership.join.bootstrap.founders)))
         self.membership.joined(self.metadata.group)
+        self._campaign_if_single(METADATA_GROUP)
         view = self.metadata.view
         self._settings.watch(view)
         self.access.watch(view)
@@ -484,6 +485,11 @@ class ClusterNode:
         self.log_starts.watch(view)
         self.membership.watch(view)
         serve_commit_index(self.rpc, self.metadata)
+
+    def _campaign_if_single(self, group: int) -> None:
+        """Raft waits for an election timeout in a group that has ever had other members. A single broker need not."""
+        if not self.view.has_peers:
+            self.host.groups[group].campaign()
 
     # Events from records and replicas.
 
@@ -516,6 +522,7 @@ class ClusterNode:
         self.shards.opened(group)
         self.cleanup.changed(group)
         self.reassigner.touch(group)
+        self._campaign_if_single(group)
 
     def _on_replica_gone(self, group: int) -> None:
         self.topics.gone(group)

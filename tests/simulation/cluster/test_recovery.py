@@ -11,6 +11,7 @@ from functools import partial
 import pytest
 
 from broker.app.fenced_nodes import RECOVERING, history
+from broker.app.single_broker import when_serving
 from broker.cli.offline.stopped_node import Metadata
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
 from broker.metadata.data_directory import claim, mark_removed
@@ -19,6 +20,7 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest
 from storage.recovery.check import check_directory
+from tests.simulation.cluster.harness.sim_link import RAFT
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_recovery import (
     NOW_MS,
@@ -91,6 +93,20 @@ def test_recovered_node_keeps_its_data_and_replicates_it_to_new_nodes():
     for writer in writers:
         leader, _ = cluster.leader("t", writer.partition)
         assert cluster.read(leader, "t", writer.partition)[:2] == (ErrorCode.none, list(writer.acked))
+
+
+def test_recovered_node_without_peers_waits_for_no_election_timeout():
+    cluster = SimRanges(1)
+    cluster.create_topic("t", 3)
+    cluster.whole()
+    lose_all_but(cluster, 0)
+    recovery_of(cluster, 0).carry_out("today")
+    cluster.told[0] = ()
+    cluster.start(0)
+    serving = []
+    when_serving(cluster.members[0], lambda: serving.append(True))
+    cluster.run_until(lambda: serving, max_ms=RAFT.election_timeout_ms)
+    assert [cluster.leader("t", partition)[0] for partition in range(3)] == [0, 0, 0]
 
 
 def with_the_others_back(others):
