@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from broker.groups import GroupDescription, GroupOverview, Groups, GroupState
+from broker.groups import ConsumerGroupState, GroupDescription, GroupOverview, Groups, GroupState
 from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
 from broker.groups.offsets import GroupOffsets
 
@@ -42,6 +42,11 @@ def describe(node: GroupSource, group_id: str) -> GroupDescription | None:
     if not node.offsets.has_any(group_id):
         return None
     return GroupDescription(group_id, GroupState.EMPTY, 0, "", "", None, ())
+
+
+def is_empty(group: GroupDescription) -> bool:
+    """Return whether a group's state is Empty. A classic group can also be without members during a rebalance."""
+    return group.state in (GroupState.EMPTY, ConsumerGroupState.EMPTY)
 
 
 def subscribed_topics(group: GroupDescription) -> frozenset[str] | None:

@@ -17,9 +17,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from broker.groups import ConsumerGroupState, GroupDescription, GroupState
+from broker.groups import GroupDescription
 from broker.groups.consumer.topics import TopicSource
-from broker.groups.group_views import subscribed_topics
+from broker.groups.group_views import is_empty, subscribed_topics
 from broker.groups.offsets import GroupOffsets
 from broker.groups.pending_offsets import PartitionId
 
@@ -74,7 +74,7 @@ class OffsetExpiry:
         committed = list(self._offsets.commit_times_ms(group_id))
         pending = set(self._offsets.pending.partitions(group_id))
         group = self._describe(group_id)
-        empty = group is None or group.state in (GroupState.EMPTY, ConsumerGroupState.EMPTY)
+        empty = group is None or is_empty(group)
         in_use: frozenset[str] | None = frozenset()  # None stands for all topics
         empty_since_ms = 0
         if group is not None and not empty:

@@ -51,7 +51,7 @@ def delete_group(node: CoordinatorShard, group_id: str, reply: Any) -> None:
     if group is None:
         reply(ErrorCode.group_id_not_found)
         return
-    if group.members:
+    if not group_views.is_empty(group):
         reply(ErrorCode.non_empty_group)
         return
     try:

@@ -75,6 +75,16 @@ def populated() -> tuple[SimNode, Member]:
     return world, stable
 
 
+def rebalance_without_members(world: SimNode, member: Member) -> None:
+    """Make the only member of a group leave a rebalance that still waits for a client with a pending member id."""
+    pending = Member(world.client(), member.group_id, "t", session_timeout_ms=1_800_000)
+    pending.client.ask(ApiKey.JOIN_GROUP, 5, **pending.join_fields())
+    world.client().send(ApiKey.JOIN_GROUP, 5, **member.join_fields())
+    member.leave()
+    group = describe_group(world.client(), member.group_id)
+    assert (group.group_state, len(group.members)) == ("PreparingRebalance", 0)
+
+
 EVERYTHING = {
     "stable": ("consumer", "Stable", "classic"),
     "empty": ("consumer", "Empty", "classic"),
@@ -193,6 +203,13 @@ class TestDelete:
         member = Member(world.client(), "empty", "t").settle()
         assert member.generation_id == 1
         assert committed(world.client(), "empty") == {}
+
+    def test_refused_deletion_keeps_the_offsets(self) -> None:
+        world, member = populated()
+        member.commit({("t", 0): 5})
+        rebalance_without_members(world, member)
+        assert delete_groups(world.client(), "stable") == {"stable": ErrorCode.non_empty_group}
+        assert committed(world.client(), "stable") == {("t", 0): 5}
 
     def test_offsets_of_other_groups_stay(self) -> None:
         world, _ = populated()
