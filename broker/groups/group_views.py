@@ -57,11 +57,7 @@ def subscribed_topics(group: GroupDescription) -> frozenset[str] | None:
     """
     if group.topics is not None:
         return group.topics
-    if group.protocol_type != CONSUMER_PROTOCOL:
-        return None
-    if not group.members:
-        return frozenset()
-    if group.state is not GroupState.STABLE:
+    if group.protocol_type != CONSUMER_PROTOCOL or group.state is not GroupState.STABLE:
         return None
     try:
         return frozenset().union(*(read_subscription(member.metadata).topics for member in group.members))

@@ -329,6 +329,15 @@ class TestExpiry:
         assert committed(world.client(), "g") == {("t", 0): 1}
         assert list_groups(world.client()) == {"g": ("consumer", "Stable", "classic")}
 
+    def test_rebalancing_group_without_members_loses_nothing(self) -> None:
+        world = world_with_topics(**SHORT_WEEK)
+        member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
+        member.commit({("t", 0): 1})
+        self.later(world, 8, member)
+        rebalance_without_members(world, member)
+        world.shard_of("g").offset_expiry.part(world.scheduler.now_ms() - 7 * DAY_MS)
+        assert committed(world.client(), "g") == {("t", 0): 1}
+
     def test_other_groups_with_members_lose_nothing(self) -> None:
         world = world_with_topics(**SHORT_WEEK)
         worker = Member(
