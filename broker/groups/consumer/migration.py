@@ -71,7 +71,7 @@ class Migration:
                     ErrorCode.group_max_size_reached, "this broker has reached its limit of groups"
                 )
             return ConsumerGroup(group_id)
-        if classic.state is GroupState.EMPTY:
+        if not classic.members:
             return ConsumerGroup(group_id)
         if not self._core.config.migration_policy.may_upgrade:
             raise _not_upgraded(group_id, "the migration policy forbids it")

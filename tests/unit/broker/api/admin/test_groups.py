@@ -229,6 +229,23 @@ class TestDelete:
         assert committed(world.client(), "simple") == {("t", 0): 9}
 
 
+def test_consumer_protocol_member_joins_a_rebalancing_classic_group_without_members() -> None:
+    world, member = populated()
+    rebalance_without_members(world, member)
+    answer = world.client().ask(
+        ApiKey.CONSUMER_GROUP_HEARTBEAT,
+        1,
+        group_id="stable",
+        member_id="new",
+        member_epoch=0,
+        rebalance_timeout=60_000,
+        subscribed_topic_names=("t",),
+        topic_partitions=(),
+    )
+    assert answer.error_code is ErrorCode.none
+    assert list_groups(world.client())["stable"] == ("consumer", "Stable", "consumer")
+
+
 class TestOffsetDelete:
     NONE, SUBSCRIBED = [ErrorCode.none] * 2, [ErrorCode.group_subscribed_to_topic] * 2
 
