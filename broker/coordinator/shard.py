@@ -23,6 +23,7 @@ from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
 from txn.coordinator.load import load_coordinator
+from txn.retry import AGAIN_MS
 from txn.store import MetaStore
 from wire.errors import KafkaError
 
@@ -174,6 +175,10 @@ class CoordinatorShard:
         self._group_timer = self.scheduler.call_later(delay_ms, self._tick_groups)
 
     def _tick_groups(self) -> None:
+        if not self.is_active_leader:
+            # The store would refuse the record of a group that becomes empty, and offset expiry needs its time.
+            self._group_timer = self.scheduler.call_later(AGAIN_MS, self._tick_groups)
+            return
         self._group_timer = None
         self.groups.tick(self.scheduler.monotonic_ms())
         self.arm_group_timer()

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from broker.coordinator.journal import ShardJournal
 from tests.support.sim.groups import Member, commit_offsets, committed
 from tests.support.sim.internals import stored, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic
 from txn import keys
+from txn.store import TryAgain
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -327,6 +330,19 @@ class TestExpiry:
         assert committed(world.client(), "g") == {}
         world.cut_power()
         assert stored_count(world, keys.GROUPS) == 0
+
+    def test_session_that_ends_while_the_shard_takes_no_writes_starts_the_retention_time(self) -> None:
+        world = world_with_topics(**SHORT_WEEK)
+        member = Member(world.client(), "g", "t", session_timeout_ms=1_800_000).settle()
+        member.commit({("t", 0): 1})
+        self.later(world, 8, member)
+        world.scheduler.fast_forward(member.session_timeout_ms - 1_000)
+        with patch.object(ShardJournal, "begin", side_effect=TryAgain("leadership transfer")):
+            world.scheduler.advance(2_000)
+        self.later(world, 6.9)
+        assert committed(world.client(), "g") == {("t", 0): 1}
+        self.later(world, 0.2)
+        assert list_groups(world.client()) == {}
 
     def test_offsets_of_a_simple_consumer_expire_a_week_after_their_commit(self) -> None:
         world = world_with_topics(**SHORT_WEEK)
