@@ -7,13 +7,20 @@ removes them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from broker.groups.consumer.topics import TopicSource
-from broker.groups.pending_offsets import Offset, Offsets, PartitionId, PendingOffsets, committed_op
+from broker.groups.pending_offsets import (
+    OFFSETS_PER_BATCH,
+    Offset,
+    Offsets,
+    PartitionId,
+    PendingOffsets,
+    committed_op,
+)
 from txn import keys
-from txn.store import Delete, MetaStore
+from txn.store import Delete, MetaStore, Op
 from txn.transaction import TopicPartition
 
 _PAGE_KEYS: Final = 500
@@ -100,16 +107,16 @@ class GroupOffsets:
         ops = [committed_op(group_id, at, offset, now_ms) for at, offset in offsets.items()]
         return self.pending.supersede(group_id, offsets, ops, keep_open=False)
 
-    def delete(self, group_id: str, partitions: Collection[PartitionId]) -> int:
-        """Delete committed offsets, and return the lsn. Raises StoreFailed."""
-        return self.pending.supersede(
-            group_id,
-            partitions,
-            [Delete(keys.group_offset(group_id, *at)) for at in partitions],
-            keep_open=True,
-        )
+    def delete(self, group_id: str, partitions: Sequence[PartitionId]) -> int:
+        """Delete committed offsets, and return the lsn. Raises StoreFailed, possibly after deleting some of them."""
+        self._store.check()
+        for start in range(0, len(partitions), OFFSETS_PER_BATCH):
+            some = partitions[start : start + OFFSETS_PER_BATCH]
+            ops: list[Op] = [Delete(keys.group_offset(group_id, *at)) for at in some]
+            self.pending.supersede(group_id, some, ops, keep_open=True)
+        return self._store.lsn
 
     def delete_group(self, group_id: str) -> int:
         """Like `delete`, for all offsets of a group."""
-        stored = [Delete(key) for key, _ in self._store.scan(keys.group_offsets(group_id))]
-        return self.pending.supersede(group_id, self.pending.partitions(group_id), [*stored], keep_open=True)
+        stored = (at for at, _ in self.commit_times_ms(group_id))
+        return self.delete(group_id, list(dict.fromkeys([*stored, *self.pending.partitions(group_id)])))

@@ -25,7 +25,7 @@ from txn.participant.participant import Written
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 
 OFFSETS_PER_BATCH: Final = 500
-"""Keeps the batches that resolve a large transaction below the store's size limit."""
+"""Keeps the batches that resolve a large transaction, or delete many offsets, below the store's size limit."""
 
 PartitionId = tuple[UUID, int]
 """(topic id, partition)"""

@@ -429,6 +429,19 @@ class TestExpiry:
         world.scheduler.advance(MINUTE_MS + 2_000)
         assert committed(world.client(), "g") == {}
 
+    @pytest.mark.parametrize("by_request", [False, True])
+    def test_offsets_whose_keys_exceed_one_batch_are_removed(self, by_request: bool) -> None:
+        world = SimNode(offsets_retention_minutes=1)
+        create_topic(world.client(), "t", 4_200)
+        name = "g" * 4_000
+        for half in (range(2_100), range(2_100, 4_200)):
+            assert commit_offsets(world.client(), name, {("t", index): 1 for index in half}) is ErrorCode.none
+        if by_request:
+            assert delete_groups(world.client(), name) == {name: ErrorCode.none}
+        else:
+            world.scheduler.fast_forward(11 * MINUTE_MS)
+        assert stored_count(world, keys.GROUPS) == 0
+
     def test_sweep_runs_in_bounded_steps(self) -> None:
         """Expiring thousands of groups must not stall other clients."""
         world = SimNode(offsets_retention_minutes=1)
