@@ -216,6 +216,11 @@ class ClusterMembership:
 
     # Sending.
 
+    def announce_deletion(self) -> None:
+        """Send a heartbeat now, so that peers learn of a topic's deletion before a client can reuse its name."""
+        if (heartbeat := self._heartbeat()) is not None:
+            self.directory.broadcast(heartbeat)
+
     def _announcements(self) -> list[PeerMessage]:
         """Return the messages that this node sends to all peers in this heartbeat interval."""
         self._ticks += 1

@@ -406,6 +406,7 @@ class ClusterNode:
             self.replica_manager,
             self.reassigner,
             on_gone=self.leaderships.forget,
+            on_topics_deleted=self.membership.announce_deletion,
             on_settled=self._reconciles.wake,
         )
         self.rpc.on(NodeRemoved, self._on_node_removed)

@@ -18,6 +18,7 @@ class RecordWatch:
 
     Args:
         on_gone: Called with the id of a deleted range.
+        on_topics_deleted: Called once for each batch of changes that deletes topics.
         on_settled: Called after each batch of changes.
     """
 
@@ -28,12 +29,14 @@ class RecordWatch:
         reassigner: ReplicaReassigner,
         *,
         on_gone: Callable[[int], None],
+        on_topics_deleted: Callable[[], None],
         on_settled: Callable[[], None],
     ) -> None:
         self._topics = topics
         self._replica_manager = replica_manager
         self._reassigner = reassigner
         self._on_gone = on_gone
+        self._on_topics_deleted = on_topics_deleted
         self._on_settled = on_settled
 
     def watch(self, view: MetaStore) -> None:
@@ -41,6 +44,7 @@ class RecordWatch:
         view.watch(self._on_topics, prefix=keys.TOPICS)
 
     def _on_topics(self, events: list[Event]) -> None:
+        deletion_lsn = self._topics.deletion_lsn
         for event in events:
             if isinstance(event, Snapshot):
                 named = {entry.key[len(keys.TOPICS) :]: entry.record.value for entry in event.entries}
@@ -54,6 +58,8 @@ class RecordWatch:
                 if event.new is None:
                     self._topics.deletion_lsn = event.lsn
         self._topics.topics_lsn = events[-1].lsn
+        if self._topics.deletion_lsn != deletion_lsn:
+            self._on_topics_deleted()
         self._settle()
 
     def _on_ranges(self, events: list[Event]) -> None:

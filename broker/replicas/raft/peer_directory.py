@@ -112,8 +112,11 @@ class PeerDirectory:
         found = {node: self.address(node) for node in self._peers()}
         self._network.set_peers({node: address for node, address in found.items() if address is not None})
         for message in self._announcements():
-            for node in self._recipients():
-                self._rpc.send(node, message)
+            self.broadcast(message)
+
+    def broadcast(self, message: PeerMessage) -> None:
+        for node in self._recipients():
+            self._rpc.send(node, message)
 
     def with_other_leaders(self, digest: int) -> list[int]:
         """Return the peers whose last heartbeat did not have this `leaders_digest`."""

@@ -394,7 +394,8 @@ def test_recreated_topic_inherits_no_offsets_on_a_node_that_is_behind():
     assert scene.fetch() == -1
 
 
-def test_commit_for_a_recreated_topic_is_kept_by_a_node_that_has_missed_the_deletion():
+@pytest.mark.parametrize("after_ms", [0, 500])
+def test_commit_for_a_recreated_topic_is_kept_by_a_node_that_has_missed_the_deletion(after_ms):
     scene = Scene()
     cluster = scene.cluster
     controller = cluster.controller().node_id
@@ -407,7 +408,8 @@ def test_commit_for_a_recreated_topic_is_kept_by_a_node_that_has_missed_the_dele
     assert cluster.ask(controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000) is not None
     topic = {"name": "t", "num_partitions": 2, "replication_factor": 1}
     cluster.send(controller, ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=0)
-    cluster.advance(500)
+    cluster.run_until(lambda: cluster.members[controller].topics.get("t") is not None)
+    cluster.advance(after_ms)
     assert cluster.controller().topics.get("t").id != old_id == cluster.members[behind].topics.get("t").id
     client = cluster.client(behind)
     request = client.send(ApiKey.OFFSET_COMMIT, 8, group_id=scene.group, topics=topics(0, 3))
