@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from broker.coordinator.manager import ShardManager
 from broker.peers.shards import SinkOffsetsRequest
 from broker.peers.transactions import AbortRequest, Ack, Refused
@@ -31,6 +33,8 @@ class TransactionServices:
         metadata_barrier: MetadataBarrier,
     ) -> None:
         self._shards = shards
+        self._topics = topics
+        self._metadata_barrier = metadata_barrier
         self.exchange = Exchange(
             scheduler,
             rpc,
@@ -59,11 +63,19 @@ class TransactionServices:
     def _on_sink_offsets(
         self, peer: int, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]
     ) -> None:
-        shard = self._shards.find(request.shard)
-        if isinstance(shard, ErrorCode):
-            respond(None)
+        def hold(has_caught_up: bool) -> None:
+            shard = self._shards.find(request.shard)
+            if isinstance(shard, ErrorCode) or not has_caught_up:
+                respond(None)
+            else:
+                shard.participant.hold_for_sink(request, respond)
+
+        # The sink's node may know of a topic before this one does, whose offset expiry would take it for deleted.
+        topic_ids = {one.topic_id for one in request.offsets}
+        if any(self._topics.get_by_id(UUID(bytes=one)) is None for one in topic_ids):
+            self._metadata_barrier.wait(hold)
         else:
-            shard.participant.hold_for_sink(request, respond)
+            hold(True)
 
     def _on_abort_request(self, peer: int, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
         shard = self._shards.find(request.shard)

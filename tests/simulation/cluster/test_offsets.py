@@ -20,7 +20,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
 )
 from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, all_seen, read_committed
 from tests.simulation.cluster.mutants import offset_mutants
-from tests.support.sim.groups import Member
+from tests.support.sim.groups import Member, committed
 from txn import keys
 from txn.messages import Committed, Joined, Prepare, Resolve
 from txn.participant.participant import Participant
@@ -38,8 +38,8 @@ both_protocols = pytest.mark.parametrize("protocol", [1, 2], ids=["v1", "v2"])
 class Scene:
     """A producer and a consumer group whose shards have different leaders. With six nodes they share no replica."""
 
-    def __init__(self, protocol=2, *, nodes=3, seed=1, timeout_ms=60_000, name="x"):
-        self.cluster = cluster = SimRanges(seed, nodes=nodes)
+    def __init__(self, protocol=2, *, nodes=3, seed=1, timeout_ms=60_000, name="x", **config):
+        self.cluster = cluster = SimRanges(seed, nodes=nodes, **config)
         cluster.create_topic("t", 2, min(3, nodes))
         cluster.whole()
         self.producer = self.new_producer(name, protocol, timeout_ms)
@@ -452,6 +452,30 @@ def test_offsets_of_a_sink_commit_with_its_batch(cut, after_ms):
     assert (code, done.members) == (OK, 1)
     assert (scene.fetch(stable=True), scene.visible()) == (7, [b"a"])
     scene.wait_until_clean()
+
+
+def test_offsets_of_a_sink_for_a_new_topic_are_kept_by_a_node_that_has_missed_its_creation():
+    scene = Scene(name="s#0", offsets_retention_check_interval_ms=200)
+    cluster = scene.cluster
+    controller = cluster.controller().node_id
+    behind = next(node for node in cluster.names if node != controller)
+    cluster.move_coordinator("s", controller)
+    cluster.move_coordinator(scene.group, behind)
+    cluster.lost = lambda node, group, message: (
+        group == METADATA_GROUP and behind in (message.source, message.target)
+    )
+    topic = {"name": "u", "num_partitions": 1, "replication_factor": 1}
+    cluster.send(controller, ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=0)
+    cluster.run_until(lambda: cluster.members[controller].topics.get("u") is not None)
+    commit = messages.Commit(
+        sink="s", batch=1, attempt="a", members=(), offsets=(messages.Offset(scene.group, "u", 0, 7),)
+    )
+    cluster.client(controller).send_private(ApiKey.SEALOG_MULTI_PRODUCER, commit)
+    cluster.advance(1_000)
+    assert cluster.members[behind].topics.get("u") is None
+    cluster.lost = nothing_is_lost
+    assert scene.until_answered(lambda: retry_commit(scene, commit))[0] is OK
+    assert committed(cluster.client(scene.node_of(scene.group)), scene.group) == {("u", 0): 7}
 
 
 def retry_commit(scene, commit):
