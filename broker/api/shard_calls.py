@@ -111,6 +111,8 @@ class ShardCalls:
             if may_wait or manager.get(number) is not None:
                 found[number] = yield from self.enter(call, number)
                 may_wait = may_wait and found[number] is not ErrorCode.coordinator_load_in_progress
+            else:
+                found[number] = manager.find(number)  # it may have stopped serving during the wait
         return {key: found[number] for key, number in numbers.items()}
 
     # fault point: shard-calls.enter-all

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from broker.config.broker_config import Limits
+from broker.coordinator.range_term import RangeTerm
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member
@@ -88,6 +89,24 @@ def test_offset_fetch_for_one_group_of_another_node_gets_not_coordinator(version
     )
     refused = answer if version >= 2 else answer.topics[0].partitions[0]
     assert refused.error_code is ErrorCode.not_coordinator
+
+
+def test_request_with_many_keys_does_not_read_a_shard_that_moved_while_it_waited_for_another():
+    cluster, owners = populated()
+    shards = cluster.members[0].shards
+    moved = next(name for name, node in owners.items() if node == 1)
+    numbers = {name: shards.number_of(name) for name in map("other{}".format, range(100))}
+    unused = next(name for name, at in numbers.items() if shards.leads(at) and shards.get(at) is None)
+    cluster.move_coordinator(moved, 0)
+    client = cluster.client(0)
+    with patch.object(RangeTerm, "want"):
+        number = client.send(
+            ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": name, "topics": None} for name in (unused, moved)]
+        )
+        cluster.advance(10)
+        cluster.move_coordinator(moved, 1)
+        cluster.run_until(lambda: number in client.answers)
+    assert client.answers[number].groups[1].error_code is ErrorCode.not_coordinator
 
 
 def listed(cluster, api):
