@@ -121,7 +121,7 @@ class CoordinatorShard:
     # Transactions.
 
     def abort_by_administrator(self, request: AbortRequest, respond: Respond[Ack | Refused]) -> None:
-        """Abort a producer's open transaction. `respond` gets None if this node no longer leads the shard."""
+        """Abort an open transaction. `respond` gets None if this node no longer leads the shard."""
         if not self.is_active_leader:
             respond(None)
             return
@@ -129,7 +129,7 @@ class CoordinatorShard:
         def ended(error: KafkaError | None) -> None:
             respond(Ack() if error is None else Refused(error.code, error.message))
 
-        self.coordinator.open.abort_by_administrator(request.producer_id, ended)
+        self.coordinator.open.abort_by_administrator(request.key, ended)
 
     def forget_topic(self, name: str) -> None:
         """Remove the partitions of a deleted topic from all transactions."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from raftish.net.envelope import PeerMessage, Request
+from txn.keys import TxnKey
 from txn.messages import ToCoordinator, ToParticipant
 from wire.errors import ErrorCode
 
@@ -25,7 +26,7 @@ class TransactionMessages(PeerMessage, frozen=True, tag=62):
 
 
 class AbortRequest(Request[Ack | Refused], frozen=True, tag=65):
-    """A range leader to a shard's leader: an administrator aborts this producer's open transaction."""
+    """A range leader to a shard's leader: an administrator aborts this transaction, if it is still open."""
 
     shard: int
-    producer_id: int
+    key: TxnKey

@@ -201,21 +201,21 @@ class OpenTransactions:
         transaction.abort_cause = cause
         self.abort(held, transaction, reply)
 
-    def abort_by_administrator(self, producer_id: int, reply: Reply) -> None:
-        """Abort a producer's open transaction as if it had timed out (WriteTxnMarkers; KIP-664).
+    def abort_by_administrator(self, key: keys.TxnKey, reply: Reply) -> None:
+        """Abort a transaction as if it had timed out (WriteTxnMarkers; KIP-664).
 
-        Errors: INVALID_TXN_STATE if the producer has no open transaction, and COORDINATOR_NOT_AVAILABLE.
+        The request may be late or repeated, so it names the transaction: its producer may have begun another.
+
+        Errors: INVALID_TXN_STATE if the transaction is not open, and COORDINATOR_NOT_AVAILABLE.
         """
-        for held in self._ids:
-            transaction = held.open
-            if transaction is None or transaction.producer_id != producer_id:
-                continue
-            if held.busy:
-                held.waiting.append(lambda: self.abort_by_administrator(producer_id, reply))
-                return
+        transaction = next((one for _, _, one in self.by_deadline if one.key == key), None)
+        held = self._ids.get(transaction.transactional_id) if transaction is not None else None
+        if transaction is None or held is None:
+            reply(KafkaError(ErrorCode.invalid_txn_state, f"the transaction of producer {key[0]} has ended"))
+        elif held.busy:
+            held.waiting.append(partial(self.abort_by_administrator, key, reply))
+        else:
             self._fence(held, transaction, AbortCause.ADMIN, reply)
-            return
-        reply(KafkaError(ErrorCode.invalid_txn_state, f"producer {producer_id} has no transaction open"))
 
     def _arm_timer(self) -> None:
         """Set one timer for the earliest deadline, capped at a minute in case the wall clock jumps."""

@@ -159,13 +159,13 @@ class Exchange:
                     participant.receive(message, reply)
 
     def abort_by_administrator(self, key: keys.TxnKey, reply: Callable[[KafkaError | None], None]) -> None:
-        """Have the transaction's shard abort its producer's open transaction and fence the producer (KIP-664)."""
+        """Have the transaction's shard abort it and fence its producer (KIP-664)."""
 
         def done(response: Ack | Refused | None) -> None:
             reply(KafkaError(response.code, response.message) if isinstance(response, Refused) else None)
 
         shard = keys.shard_of_seq(key[2])
-        request = partial(AbortRequest, shard, key[0])
+        request = partial(AbortRequest, shard, key)
         self._rpc.start_call(request, done, target=partial(self._shard_leader, shard))
 
     # Splits, merges and deleted topics.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.peers.transactions import AbortRequest
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, all_seen, check, headers
 from tests.simulation.cluster.mutants import txn_mutants
@@ -211,6 +212,32 @@ def test_write_gets_a_retriable_error_when_its_join_is_not_answered():
     cluster.advance(JOIN_TIMEOUT_MS + 200)
     (result,) = client.answers[number].responses[0].partition_responses
     assert result.error_code is ErrorCode.not_leader_or_follower
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_delayed_abort_by_an_administrator_spares_the_producers_next_transaction(protocol):
+    scene = Scene(protocol)
+    cluster, producer = scene.cluster, scene.producer
+    scene.write([scene.place])
+    cluster.lost = lambda node, group, message: isinstance(peer_message(message), AbortRequest)
+    marker = {
+        "producer_id": producer.producer_id,
+        "producer_epoch": producer.epoch,
+        "transaction_result": False,
+        "topics": ({"name": "t", "partition_indexes": (scene.place,)},),
+        "coordinator_epoch": -1,
+    }
+    client = cluster.client(scene.leader)
+    number = client.send(ApiKey.WRITE_TXN_MARKERS, 1, markers=(marker,))
+    cluster.advance(300)
+    commit(scene)
+    scene.wrote = {}
+    scene.write([(scene.place + 1) % len(PARTITIONS)])
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: number in client.answers)
+    assert scene.commit() is ErrorCode.none
+    (result,) = client.answers[number].markers[0].topics[0].partitions
+    assert result.error_code is ErrorCode.invalid_txn_state
 
 
 def test_transaction_sends_messages_only_between_its_coordinator_and_its_participants():

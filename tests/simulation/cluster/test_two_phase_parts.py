@@ -280,7 +280,7 @@ def test_administrator_can_abort_a_kept_transaction():
     outlive(cluster, "the coordinator")
     ended = []
     shard = cluster.shard_of("y")
-    shard.coordinator.open.abort_by_administrator(first.producer_id, ended.append)
+    shard.coordinator.open.abort_by_administrator(shard.coordinator.get("y").open.key, ended.append)
     cluster.run_until(lambda: ended)
     assert ended == [None]
     assert shard.coordinator.get("y").open is None

@@ -179,7 +179,9 @@ def test_admin_request_at_the_last_epoch() -> None:
     world, producer = producer_at(LAST)
     assert producer.send("t", {0: [b"x"]}) == {0: OK}
     outcome: list[object] = []
-    world.coordinator_of("p").open.abort_by_administrator(producer.producer_id, outcome.append)
+    coordinator = world.coordinator_of("p")
+    (transaction,) = coordinator.open
+    coordinator.open.abort_by_administrator(transaction.key, outcome.append)
     world.scheduler.run_until(lambda: bool(outcome))
     assert outcome == [None]
     assert recorded(world)[0] != producer.producer_id
