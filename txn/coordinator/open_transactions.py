@@ -196,7 +196,8 @@ class OpenTransactions:
         self, held: TransactionalId, transaction: Transaction, cause: AbortCause, reply: Reply
     ) -> None:
         """Bump the epoch to fence the producer, and abort its transaction."""
-        held.last_end = LastEnd(transaction.producer_id, transaction.epoch, False)
+        # Not the epoch of the transaction: if that was kept (KIP-939), its producer is fenced and must stay so.
+        held.last_end = LastEnd(held.producer_id, held.epoch, False)
         self._ids.bump(held)
         transaction.abort_cause = cause
         self.abort(held, transaction, reply)

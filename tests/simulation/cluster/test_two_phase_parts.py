@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_transactors import GivenUp
 from tests.simulation.cluster.harness.sim_two_phase import TwoPhaseTransactor
 from tests.simulation.cluster.test_two_phase_commit import outlive, prepared, producer, run, world
 from tests.support.sim.loop import SimScheduler
@@ -284,3 +285,19 @@ def test_administrator_can_abort_a_kept_transaction():
     cluster.run_until(lambda: ended)
     assert ended == [None]
     assert shard.coordinator.get("y").open is None
+
+
+def test_abort_of_a_kept_transaction_does_not_revive_the_fenced_producer():
+    cluster = world()
+    first, second = producer(cluster), producer(cluster)
+    prepared(first)
+    run(second.begin(keep=True))
+    ended = []
+    coordinator = cluster.shard_of("y").coordinator
+    coordinator.open.abort_by_administrator(coordinator.get("y").open.key, ended.append)
+    cluster.run_until(lambda: ended)
+    with pytest.raises(GivenUp) as refused:
+        run(first.end(False))
+    assert refused.value.args == (ErrorCode.producer_fenced,)
+    run(second.end(False))
+    second.run(commit=True)
