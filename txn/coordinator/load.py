@@ -21,7 +21,7 @@ from txn.core.node import NodeTotals, ProducerIdSource
 from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
-from txn.store import Delete, MetaStore, Op, Put
+from txn.store import Delete, LimitExceeded, MetaStore, Op, Put
 from txn.transaction import AbortCause, State, Transaction, TransactionalId
 from wire.errors import KafkaError
 
@@ -38,6 +38,7 @@ class LoadResult:
     latest: dict[str, Transaction] = field(default_factory=dict)
     """The last transaction of each transactional id, if it still has a record."""
     ops: list[Op] = field(default_factory=list)
+    """In such an order that the next load reaches the same outcomes after any prefix of them."""
 
 
 def load_coordinator(
@@ -74,7 +75,8 @@ def load_coordinator(
         if joins_may_survive:
             terms["new_epoch_term"] = term
     found = take_over(store, scheduler.now_ms(), nothing_lost=nothing_lost)
-    lsn = store.apply([*found.ops, Put(keys.SHARD, terms)]).lsn
+    # The terms come last, so that the next load detects the same loss if this one is cut short.
+    lsn = _apply(store, [*found.ops, Put(keys.SHARD, terms)])
     coordinator = Coordinator(
         store,
         scheduler,
@@ -104,6 +106,18 @@ def load_coordinator(
     return coordinator
 
 
+def _apply(store: MetaStore, ops: list[Op]) -> int:
+    """Apply `ops` in order, in as many batches as their size requires, and return the last lsn."""
+    try:
+        return store.apply(ops).lsn
+    except LimitExceeded:
+        if len(ops) == 1:
+            raise
+    middle = len(ops) // 2
+    _apply(store, ops[:middle])
+    return _apply(store, ops[middle:])
+
+
 def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResult:
     """Read and classify the stored transactions. Writes nothing to the store.
 
@@ -117,9 +131,7 @@ def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResul
         if group.state is GroupState.OPEN:
             found.groups[group.sink, group.batch] = group
         else:
-            # The record is no longer needed, because this batch also writes the outcome of each member.
             decided[group.sink, group.batch] = group
-            found.ops.append(Delete(key))
     for key, record in store.scan(keys.TXIDS):
         name = key[len(keys.TXIDS) :]
         found.ids[name] = TransactionalId.from_record(name, record.value)
@@ -144,6 +156,8 @@ def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResul
         if held is not None and (latest is None or latest.txn_seq < transaction.txn_seq):
             found.latest[held.name] = transaction
             held.open = transaction if transaction.state in (State.OPEN, State.PREPARING) else None
+    # Only now, when each member's record has its outcome, are the deciding records no longer needed.
+    found.ops += [Delete(group.key) for group in decided.values()]
     return found
 
 

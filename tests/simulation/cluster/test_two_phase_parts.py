@@ -134,6 +134,19 @@ def test_member_resumes_only_in_the_current_attempt_of_its_multi_producer_transa
     assert bool(taken_over(view).open) is continues
 
 
+def test_load_deletes_a_deciding_record_after_it_has_recorded_the_outcomes_of_the_members():
+    """A large load takes several batches, and a crash may keep only the first."""
+    one = transaction(state=State.PREPARING, membership=Membership("s", 1, "a"))
+    view = recorded(one, epoch=3)
+    group = MultiProducerTransaction("s", 1, "a", 1, NEVER_MS)
+    group.winners = [("y", 7, 3)]
+    group.move(GroupState.COMMITTED)
+    view.put(group.key, group.record())
+    view.records[group.key].version = 1
+    found = taken_over(view)
+    assert found.ops == [Put(keys.txn(one.key), found.committed[0].header()), Delete(group.key)]
+
+
 # Requests from the coordinator to range leaders.
 
 

@@ -6,6 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
+from broker.coordinator import range_term
 from tests.support.sim.admin import delete_topic
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields, read_all
@@ -114,6 +115,25 @@ def test_refused_first_request_begins_no_transaction(monkeypatch: pytest.MonkeyP
     world, producer = started(v2=False)
     assert Caller.of(producer).add_offsets(3, "g" * 100) is ErrorCode.policy_violation
     assert world.coordinator_of("x").open.count == 0
+
+
+def test_shard_loads_if_the_aborts_after_a_power_cut_exceed_one_batch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_value_bytes=20_000, max_batch_bytes=20_000))
+    world, _ = started()
+    names = [f"one-shard#{number}".ljust(MAX_NAME_BYTES, "x") for number in range(10)]
+    for name in names:
+        producer = Producer(world.client(), name)
+        assert producer.init() is OK
+        assert producer.send("t", {0: [b"lost"]}) == {0: OK}
+    world.scheduler.advance(1_000)
+    world.cut_power()
+    producer = Producer(world.client(), names[0])
+    assert producer.init() is OK
+    assert producer.send("t", {0: [b"next"]}) == {0: OK}
+    assert producer.end() is OK
+    assert read_all(world.client(), "t")[0] == [b"next"]
 
 
 def test_offset_commit_for_a_group_id_that_cannot_be_stored_gets_an_error() -> None:
