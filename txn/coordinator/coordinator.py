@@ -165,7 +165,7 @@ class Coordinator:
 
     def forget_topic(self, name: str) -> None:
         """Remove the partitions of a deleted topic from all undecided transactions, which can still commit."""
-        living = [held.open for held in self._ids if held.open is not None]
+        living = [transaction for _, _, transaction in self.open.by_deadline]
         for group in self.multi_producer:
             living += group.members.values()
         for transaction in living:

@@ -14,7 +14,7 @@ from tests.support.sim.transactions import Caller
 from txn.coordinator import verification
 from txn.coordinator.coordinator import Coordinator
 from txn.coordinator.joins import Joins
-from txn.core.identities import MAX_NAME_BYTES
+from txn.core.identities import MAX_NAME_BYTES, Identities
 from txn.store import Options
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -150,3 +150,11 @@ def test_deleting_a_topic_visits_the_transactional_ids_once_and_not_per_partitio
         assert delete_topic(producer.client, "t") is OK
     assert visits.call_count == 1
     assert [one.partitions for one in world.coordinator_of("x").open_transactions()] == [set()]
+
+
+def test_deleting_a_topic_does_not_visit_idle_transactional_ids() -> None:
+    """A node may have a million, and one request may delete thousands of topics."""
+    _, producer = started()
+    with patch.object(Identities, "__iter__", autospec=True, side_effect=Identities.__iter__) as visits:
+        assert delete_topic(producer.client, "t") is OK
+    assert not visits.called
