@@ -34,7 +34,7 @@ from txn.multi_producer.state import (
     Winner,
 )
 from txn.retry import AGAIN_MS, apply_with_retry
-from txn.store import Delete, MetaStore, Op, Put, StoreFailed
+from txn.store import Delete, LimitExceeded, MetaStore, Op, Put, StoreFailed
 from txn.transaction import (
     Membership,
     State,
@@ -271,7 +271,7 @@ class MultiProducerTransactions:
         one.
 
         Errors: PRODUCER_FENCED for a superseded attempt, INVALID_TXN_STATE if a winner has not voted or the batch
-        is not open, and INVALID_REQUEST if a winner is named twice.
+        is not open, INVALID_REQUEST if a winner is named twice, and POLICY_VIOLATION if their names are too long.
         """
         if self._is_done(sink, batch, reply):
             return
@@ -292,7 +292,13 @@ class MultiProducerTransactions:
             group.winners = list(winners)
             group.move(GroupState.COMMITTED)
             members = sum(name != sink + OFFSETS_MEMBER for name, _, _ in winners)
-            lsn = self._apply_commit(group, members, fingerprint)
+            try:
+                lsn = self._apply_commit(group, members, fingerprint)
+            except LimitExceeded as error:
+                # Nothing was written, so the batch must stay open for an abort or its deadline.
+                group.state, group.winners = GroupState.OPEN, []
+                message = f"the members' transactional ids do not fit in one record: {error}"
+                raise KafkaError(ErrorCode.policy_violation, message) from error
             self._finish_commit(group, chosen, lsn, GroupOutcome(batch, attempt, members, False), reply)
 
     def check_commit(

@@ -11,11 +11,13 @@ from typing import Any
 
 import pytest
 
+from broker.coordinator import range_term
 from tests.support.campaigns import combinations
 from tests.support.sim.internals import flushed_logs, is_unavailable, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, read_all
 from txn import keys
+from txn.store import Options
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
 from wire.apis import ApiKey
@@ -395,3 +397,15 @@ def test_member_whose_id_does_not_name_the_sink_is_refused(name: str) -> None:
     refused = world.enlist(producer)
     assert refused.error_code is ErrorCode.invalid_request
     assert "begins with 's#'" in (refused.message or "")
+
+
+def test_commit_whose_winners_do_not_fit_in_a_record_leaves_the_batch_open(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_value_bytes=5_000))
+    world = World()
+    winners = [world.writer(name * 3_000, 0, b"v")[1] for name in "ab"]
+    assert world.commit(*winners).error == ErrorCode.policy_violation
+    world.scheduler.advance(MINUTE_MS + 1_000)
+    found = fetch_one(world.client(), "t", 0)
+    assert (found.last_stable_offset, world.everything()) == (2, [[], [], []])
