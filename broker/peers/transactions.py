@@ -25,7 +25,7 @@ class TransactionMessages(PeerMessage, frozen=True, tag=62):
     messages: list[ToCoordinator | ToParticipant]
 
 
-class AbortRequest(Request[Ack | Refused], frozen=True, tag=65):
+class AbortRequest(Request[Ack | Refused], frozen=True, tag=76):
     """A range leader to a shard's leader: an administrator aborts this transaction, if it is still open."""
 
     shard: int
