@@ -63,7 +63,7 @@ def main() -> None:
 @click.option(
     "--quick",
     is_flag=True,
-    help="Measure every target within 10 minutes, with more noise. The full run takes about an hour.",
+    help="Measure every target within 10 minutes, with more noise. The full run takes about 70 minutes.",
 )
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")
