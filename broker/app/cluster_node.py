@@ -439,7 +439,7 @@ class ClusterNode:
             self.fatal(error)
             return
         self._on_ready()
-        # Announce the client address at once: the controller places no replicas on a node that it has not heard from.
+        # Announce the client address at once: the controller places replicas only on nodes that sent a heartbeat.
         self.membership.directory.tick()
 
         await catch_up(self._scheduler, self.rpc, self.metadata)
@@ -488,7 +488,7 @@ class ClusterNode:
         serve_commit_index(self.rpc, self.metadata)
 
     def _campaign_if_single(self, group: int) -> None:
-        """Raft waits for an election timeout in a group that has ever had other members. A single broker need not."""
+        """On a broker without peers, skip the election timeout that Raft keeps once a group has had other members."""
         if not self.view.has_peers:
             self.host.groups[group].campaign()
 
@@ -653,7 +653,7 @@ class ClusterNode:
         return self.replica_manager.has_started
 
     def remote_controller(self) -> int | None:
-        """The controller's node id; None if it is this node, unknown, or has not been heard from."""
+        """The controller's node id; None if it is this node, unknown, or has sent no heartbeat."""
         leader = self.view.controller()
         return (
             leader

@@ -70,7 +70,7 @@ class TransactionServices:
             else:
                 shard.participant.hold_for_sink(request, respond)
 
-        # The sink's node may know of a topic before this one does, whose offset expiry would take it for deleted.
+        # This node's metadata may lack a new topic. Offset expiry would then delete the topic's offsets.
         topic_ids = {one.topic_id for one in request.offsets}
         if any(self._topics.get_by_id(UUID(bytes=one)) is None for one in topic_ids):
             self._metadata_barrier.wait(hold)

@@ -38,7 +38,7 @@ class LoadResult:
     latest: dict[str, Transaction] = field(default_factory=dict)
     """The last transaction of each transactional id, if it still has a record."""
     ops: list[Op] = field(default_factory=list)
-    """In such an order that the next load reaches the same outcomes after any prefix of them."""
+    """The changes to the store. They are ordered so that a crash after any of them changes no outcome."""
 
 
 def load_coordinator(

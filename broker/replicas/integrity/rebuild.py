@@ -209,7 +209,7 @@ class RebuildDriver:
         states = (await self._collect({number: others}, is_rebuilding=False))[number]
         return others == {node for node, one in states.items() if one.last_entry and not one.is_damaged}
 
-    # Asking.
+    # Sending ReplicaStatesRequest.
 
     async def _collect(
         self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool = True
@@ -237,7 +237,7 @@ class RebuildDriver:
         await gather(ask(node, numbers) for node, numbers in groups_of.items())
         return states
 
-    # Answering.
+    # Handling ReplicaStatesRequest.
 
     async def _answer(
         self, peer: int, request: ReplicaStatesRequest, respond: Respond[ReplicaStatesResponse]
