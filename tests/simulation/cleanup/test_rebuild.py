@@ -226,9 +226,13 @@ def test_a_rebuild_does_not_claim_to_wait_for_a_removed_node_in_its_peers() -> N
     cluster.whole()
     cluster.replace_disk(0)
     messages: set[str] = set()
-    while not cluster.members[0].has_started or problems(cluster, 0):
-        messages.update(problems(cluster, 0).values())
-        cluster.advance(20)
+
+    def is_rebuilt() -> bool:
+        found = problems(cluster, 0)
+        messages.update(found.values())
+        return cluster.members[0].has_started and not found
+
+    cluster.run_until(is_rebuilt)
     assert messages
     assert not [one for one in messages if "node 3" in one]
 

@@ -69,7 +69,9 @@ def test_the_broker_stays_ready_while_it_creates_replicas() -> None:
     _, world = with_topic()
     client, phases = world.client(), set()
     number = client.send(ApiKey.CREATE_PARTITIONS, 3, topics=[{"name": "t", "count": 2, "assignments": None}])
+    deadline_ms = world.scheduler.monotonic_ms() + 5_000
     while number not in client.answers:
+        assert world.scheduler.monotonic_ms() < deadline_ms, "CreatePartitions got no response"
         world.scheduler.advance(0.5)
         phases.add(world.member.monitor.phase)
     assert phases == {"serving"}
