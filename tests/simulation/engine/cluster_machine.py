@@ -15,6 +15,7 @@ from raftish.core.messages import Message
 from raftish.net.codec import decode, encode
 from raftish.net.datagram import Beat
 from tests.simulation.cluster.harness.sim_link import RelayedTo
+from tests.simulation.engine.clock import DriftingClock
 from tests.simulation.engine.loop import Process
 from tests.simulation.engine.machine import Machine, Worker
 from tests.simulation.engine.peers import Peers
@@ -33,16 +34,18 @@ class ClusterMachine(Machine):
         self._peers = peers
         self._on_reboot = on_reboot
         self._known: set[int] = set()
+        self.clock = DriftingClock(self.process)
 
     # -- lifecycle
 
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
+        self.clock = DriftingClock(process)
         self.member = ClusterNode(
             self.number,
             {number: (one.name, 9093) for number, one in enumerate(self._peers.machines)},
             self.disk,
-            process,
+            self.clock,
             BrokerConfig(node_id=self.number, repair_damaged_replicas=False, **self.settings),
             self,
             self.random.random,

@@ -6,6 +6,7 @@ import random
 from dataclasses import replace
 from typing import Any
 
+from tests.simulation.engine.clock import FROZEN
 from tests.simulation.engine.plan import (
     FAULT_KINDS,
     ActorSpec,
@@ -20,6 +21,7 @@ CLUSTER_FAULT_KINDS = (
     *FAULT_KINDS,
     *("cut_off",) * 6,
     *("pause",) * 4,
+    *("drift",) * 4,
     *("hand_over",) * 4,
     *("busy",) * 3,
     *("blackout",) * 2,
@@ -28,6 +30,7 @@ CLUSTER_FAULT_KINDS = (
 )
 LASTS_MS = (50, 400, 800, 1_500)
 """Fault durations, from much less than an election timeout to several timeouts."""
+CLOCK_RATES = (FROZEN, 0.1, 0.5, 2.0, 10.0)
 RESTLESS = 0.15
 """The share of plans with constant leadership transfers, whose race windows are otherwise rarely hit."""
 FIRST_DURABLE_SEED = 1_000_000
@@ -46,6 +49,12 @@ def draw_for(seed: int, nodes: int) -> Plan:
     faults = [
         cluster_fault(rng, kind, nodes, rng.randrange(duration_ms))
         for kind in rng.choices(CLUSTER_FAULT_KINDS, k=rng.choice((1, 3, 5, 8)))
+    ]
+    # A leader that is cut off while its clock stands still never notices that it was deposed.
+    faults += [
+        replace(fault, kind="drift", arguments={"rate": FROZEN, "for_ms": 2 * fault.arguments["for_ms"]})
+        for fault in faults
+        if fault.kind == "cut_off" and rng.random() < 0.5
     ]
     if rng.random() < RESTLESS:
         faults += [Fault(at_ms, "hand_over", {}, rng.randrange(nodes)) for at_ms in range(0, duration_ms, 40)]
@@ -74,6 +83,8 @@ def _arguments(rng: random.Random, kind: str, nodes: int) -> dict[str, Any]:
             "for_ms": rng.choice(LASTS_MS),
             "holds": rng.random() < 0.5,
         }
+    if kind == "drift":
+        return {"rate": rng.choice(CLOCK_RATES), "for_ms": rng.choice((*LASTS_MS, 3_000))}
     if kind in ("pause", "busy", "lossy", "slow_disk"):
         return {"for_ms": rng.choice(LASTS_MS)}
     return fault_arguments(rng, kind)

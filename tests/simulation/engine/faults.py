@@ -65,6 +65,8 @@ class Nemesis:
             machine.process.fuse = 0
             machine.process.resume()
             machine.jump_clock(-machine.wall_offset_ms)
+            if isinstance(machine, ClusterMachine):
+                machine.clock.synchronize()
             if machine.disk.heal():
                 machine.die("power")
             elif self.world.is_cluster and machine.disk.has_failed:
@@ -161,6 +163,13 @@ class Nemesis:
         await self.process.sleep(for_ms)
         requests_first = self.random.random() < 0.5
         process.resume(lambda timer: requests_first and is_delivery(timer))
+
+    async def _drift(self, machine: ClusterMachine, rate: float, for_ms: float) -> None:
+        """Run the node's clock and timers at `rate`, while it goes on handling messages."""
+        clock = machine.clock
+        clock.set_rate(rate)
+        await self.process.sleep(for_ms)
+        clock.set_rate(1.0)
 
     async def _busy(self, machine: Machine, for_ms: float) -> None:
         """Make event-loop iterations slow, so that many events arrive in the same iteration."""

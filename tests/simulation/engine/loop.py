@@ -22,12 +22,14 @@ START_MS = 1_700_000_000_000
 
 
 class Timer:
-    __slots__ = ("args", "callback", "process")
+    __slots__ = ("args", "callback", "clock", "process")
 
     def __init__(self, process: Process, callback: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self.process = process
         self.callback: Callable[..., Any] | None = callback
         self.args = args
+        self.clock: object = None
+        """The `DriftingClock` that measures the delay, or None for the loop's own time."""
 
     def cancel(self) -> None:
         self.callback = None
@@ -57,6 +59,15 @@ class Loop:
         due_ms = self.now_ms + delay_ms if delay_ms > 0 else self.now_ms
         heapq.heappush(self._timers, (due_ms, self._random(), self._counter, timer))
         return timer
+
+    def stretch_timers(self, clock: object, factor: float) -> None:
+        """Multiply the remaining delay of each timer of `clock` by `factor`."""
+        now_ms = self.now_ms
+        self._timers[:] = [
+            (now_ms + (due_ms - now_ms) * factor if timer.clock is clock else due_ms, draw, number, timer)
+            for due_ms, draw, number, timer in self._timers
+        ]
+        heapq.heapify(self._timers)
 
     def run(self, until: Callable[[], bool], *, max_steps: int) -> bool:
         """Run until the condition holds. Return False if the loop runs out of work or exceeds `max_steps`."""
