@@ -151,7 +151,9 @@ def take_over(store: MetaStore, now_ms: int, *, nothing_lost: bool) -> LoadResul
             found.ops.append(Put(key, transaction.header()))
         found.transactions.append(transaction)
         if transaction.membership is not None and transaction.state in (State.OPEN, State.PREPARING):
-            found.groups[transaction.membership[:2]].members[txn_key] = transaction
+            group = found.groups[transaction.membership[:2]]
+            group.members[txn_key] = transaction
+            transaction.deadline_ms = max(transaction.deadline_ms, group.deadline_ms)
         latest = found.latest.get(transaction.transactional_id)
         if held is not None and (latest is None or latest.txn_seq < transaction.txn_seq):
             found.latest[held.name] = transaction

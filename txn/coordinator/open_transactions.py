@@ -128,7 +128,7 @@ class OpenTransactions:
         return transaction
 
     def postpone(self, transaction: Transaction, deadline_ms: int) -> None:
-        """Move the deadline of an open transaction, unless it is later already. The caller stores the header."""
+        """Move the deadline of an open transaction, unless it is later already. Stores nothing."""
         if deadline_ms > transaction.deadline_ms:
             self._remove(transaction)
             transaction.deadline_ms = deadline_ms

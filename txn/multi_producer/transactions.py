@@ -412,17 +412,20 @@ class MultiProducerTransactions:
         """Move the deadline of an undecided attempt and its open members to `timeout_ms` from now."""
         if self._is_done(sink, batch, reply):
             return
+        group = self._groups.get((sink, batch))
+        if group is not None and group.busy:
+            group.waiting.append(partial(self.extend, sink, batch, attempt, timeout_ms, reply))
+            return
         with refusals(reply):
-            group = self._current(self._groups.get((sink, batch)), sink, batch, attempt)
+            group = self._current(group, sink, batch, attempt)
             self._check_time(timeout_ms)
             self._store.check()
             group.deadline_ms = self._scheduler.now_ms() + timeout_ms
-            changes: list[Op] = []
+            lsn = self._put(group)
+            # The members' records may not fit in a batch. A new coordinator takes their deadline from this one.
             for transaction in group.members.values():
                 if transaction.state is State.OPEN:
                     self._postpone(transaction, group.deadline_ms)
-                    changes.append(Put(keys.txn(transaction.key), transaction.header()))
-            lsn = self._put(group, changes)
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
             self._store.when_durable(lsn, lambda error: reply(unavailable(error) if error else outcome))
 

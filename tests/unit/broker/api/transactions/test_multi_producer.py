@@ -409,3 +409,29 @@ def test_commit_whose_winners_do_not_fit_in_a_record_leaves_the_batch_open(
     world.scheduler.advance(MINUTE_MS + 1_000)
     found = fetch_one(world.client(), "t", 0)
     assert (found.last_stable_offset, world.everything()) == (2, [[], [], []])
+
+
+def test_extension_holds_for_members_whose_records_do_not_fit_in_one_batch(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_batch_bytes=20_000))
+    world = World()
+    writers = [world.writer(name * 3_000, 0, b"v", vote=False) for name in "abcdefg"]
+    world.scheduler.advance(50_000)
+    assert world.ask(messages.Extend(sink="s", batch=1, attempt="a", timeout_ms=MINUTE_MS)).error == 0
+    world.kill()
+    world.scheduler.advance(50_000)
+    producer, written = writers[0]
+    producer.client = world.client()
+    assert producer.end() is ErrorCode.none
+    assert world.commit(written).error == 0
+    assert world.everything() == [[b"v"], [], []]
+
+
+def test_batch_that_has_just_expired_cannot_be_extended() -> None:
+    world = World(flush_delay_ms=50.0)
+    world.writer("w", 0, b"v")
+    (group,) = world.coordinator_of("s").multi_producer
+    world.scheduler.run_until(lambda: group.busy)
+    refused = world.ask(messages.Extend(sink="s", batch=1, attempt="a", timeout_ms=MINUTE_MS))
+    assert refused.error_code is ErrorCode.invalid_txn_state
