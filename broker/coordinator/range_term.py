@@ -23,7 +23,7 @@ from raftish.tasks import Signal, completion, next_iteration, sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import MAX_LOADS, ColdRead
 from txn import keys
-from txn.store import MetaStore, Options, Record
+from txn.store import MetaStore, Options, Record, StoreFailed
 from txn.store.core.state import State
 from wire.errors import KafkaError
 
@@ -135,9 +135,8 @@ class RangeTerm:
                 self._tasks.call_later(RELOAD_MS, self._enqueue, number)
                 continue
             self.unreadable.discard(number)
-            while not (store.takes() and self.is_current):
+            while not (store.takes() and self.is_current and self._start(number, store)):
                 await sleep(self._tasks, POLL_MS)
-            self._start(number, store)
 
     async def _load(self, number: int) -> MetaStore:
         """Replay a shard's log. Raises KafkaError if it cannot be read."""
@@ -176,9 +175,13 @@ class RangeTerm:
                 await completion(cold.load)
         return read()
 
-    def _start(self, number: int, store: MetaStore) -> None:
+    def _start(self, number: int, store: MetaStore) -> bool:
+        """Returns False if the store refuses one of the load's batches. As after a crash, the load can be repeated."""
         loss_term = self._host.loss_term(self._group, number)
-        shard = self._host.make_shard(store, number, self.term, loss_term, self._tasks)
+        try:
+            shard = self._host.make_shard(store, number, self.term, loss_term, self._tasks)
+        except StoreFailed:
+            return False
         shard.coordinator.open.end_term = partial(self._scheduler.call_soon, self._on_broken)
         self._shards.append(shard)
 
@@ -188,6 +191,7 @@ class RangeTerm:
                 self._on_serving(shard)
 
         store.when_durable(shard.loaded_lsn, committed)
+        return True
 
     def end(self) -> None:
         """Throw the shards away. Callers that wait for their stores get errors in a later event-loop iteration."""

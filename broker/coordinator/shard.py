@@ -47,7 +47,7 @@ class CoordinatorShard:
             loss_term: `Raft.loss_term` of that group.
 
         Raises:
-            StoreFailed: This node no longer leads the shard.
+            StoreFailed: This node no longer leads the shard, or the store takes no more writes for now.
         """
         self.store = store
         self.number = number

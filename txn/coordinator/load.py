@@ -64,7 +64,7 @@ def load_coordinator(
             starts. A loss then needs no new producer epochs; see `Identities.needs_new_epoch`.
 
     Raises:
-        StoreFailed: This node no longer leads the shard.
+        StoreFailed: This node no longer leads the shard, or the store takes no more writes for now.
     """
     record = store.get(keys.SHARD)
     terms: dict[str, int] = record.value if record is not None else {"term": -1, "new_epoch_term": 0}

@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.coordinator import shard_log, trimming
+from broker.coordinator import range_term, shard_log, trimming
 from broker.metadata.records import directory
 from raftish.core.raft import NotNow
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
@@ -21,7 +21,9 @@ from tests.simulation.cluster.mutants import shard_mutants
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.node import SimNode
-from txn.store import Delete, OutcomeUnknown, Put, StoreFailed
+from tests.support.sim.producer import Producer, create_topic
+from txn.store import Delete, Options, OutcomeUnknown, Put, StoreFailed
+from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch
 
@@ -227,6 +229,28 @@ def test_a_shard_may_use_the_disk_reserve_and_waits_while_even_that_is_gone():
     world.disk.stop_failing()
     world.scheduler.advance(100)
     assert (results, store.takes()) == ([None], True)
+
+
+def test_a_load_that_takes_several_batches_continues_when_the_disk_has_space_again():
+    world = SimNode()
+    create_topic(world.client(), "t", 1)
+    for number in range(40):
+        producer = Producer(world.client(), f"{KEY}#{number:03000d}")
+        assert producer.init() is ErrorCode.none
+        assert producer.send("t", {0: [b"v"]}) == {0: ErrorCode.none}
+    world.scheduler.advance(1_000)
+    start = range_term.RangeTerm._start
+
+    def start_on_a_full_disk(term, *args):
+        with patch.object(term.replica, "append", side_effect=KafkaError(ErrorCode.kafka_storage_error)):
+            return start(term, *args)
+
+    with (
+        patch.object(range_term, "_OPTIONS", Options(max_batch_bytes=100_000)),
+        patch.object(range_term.RangeTerm, "_start", start_on_a_full_disk),
+    ):
+        world.cut_power()
+        assert world.coordinator_of(KEY).open.count == 0
 
 
 # A cluster.
