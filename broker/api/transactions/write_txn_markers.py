@@ -7,6 +7,7 @@ as a timeout would. A commit marker is refused.
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 
 from broker.api.context import DataContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
@@ -18,13 +19,24 @@ from wire.errors import ErrorCode, KafkaError
 from wire.request_types import WriteTxnMarkersRequest, WriteTxnMarkersWritableTxnMarker
 
 
+class _Open(NamedTuple):
+    """An open transaction in one partition."""
+
+    partition: Partition
+    key: TxnKey
+    first_offset: int
+
+
 @stepwise
 def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> Steps[None]:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
     view = node.cluster
     pending = Countdown(lambda: _answer(call, request, codes))
 
-    def ended(partitions: list[tuple[int, str, int]], error: KafkaError | None) -> None:
+    def ended(partitions: list[tuple[int, str, int]], found: _Open, error: KafkaError | None) -> None:
+        # The coordinator refuses a repeated request, because it has forgotten the outcome. The partition has not.
+        if found.partition.transactions.is_aborted(found.key[0], found.first_offset):
+            error = None
         for at in partitions:
             codes[at] = error.code if error else ErrorCode.none
         pending.arrive()
@@ -51,23 +63,23 @@ def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> St
             yield 2
         yield 2
         # The request may have paused since a partition was checked, and the producer may have a newer epoch by now.
-        if open_in and (key := _still_open(node, open_in[0], marker)) is not None:
+        if open_in and (found := _still_open(node, open_in[0], marker)) is not None:
             pending.expect()
-            node.participants.exchange.abort_by_administrator(key, partial(ended, open_in))
+            node.participants.exchange.abort_by_administrator(found.key, partial(ended, open_in, found))
             yield 200
     pending.arrive()
 
 
 def _still_open(
     node: DataContext, at: tuple[int, str, int], marker: WriteTxnMarkersWritableTxnMarker
-) -> TxnKey | None:
+) -> _Open | None:
     try:
         return _open_transaction(node.topics.partition(node.topics.get(at[1]), at[2]), marker)
     except KafkaError:
         return None  # the topic or the marker's transaction is gone, so there is nothing to abort
 
 
-def _open_transaction(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> TxnKey | None:
+def _open_transaction(partition: Partition, marker: WriteTxnMarkersWritableTxnMarker) -> _Open | None:
     """Return an open transaction of the marker's producer in the partition, if it has one.
 
     Raises:
@@ -76,9 +88,9 @@ def _open_transaction(partition: Partition, marker: WriteTxnMarkersWritableTxnMa
     state = partition.producers.states.get(marker.producer_id)
     newest = state.epoch if state is not None else -1
     found = None
-    for key, _ in partition.transactions.open_transactions():
+    for key, first_offset in partition.transactions.open_transactions():
         if key[0] == marker.producer_id:
-            found = key
+            found = _Open(partition, key, first_offset)
             newest = max(newest, key[1])
     if marker.producer_epoch < newest:
         raise KafkaError(ErrorCode.invalid_producer_epoch)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.peers.transactions import AbortRequest
+from broker.peers.transactions import AbortRequest, Ack
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, all_seen, check, headers
 from tests.simulation.cluster.mutants import txn_mutants
@@ -214,21 +214,36 @@ def test_write_gets_a_retriable_error_when_its_join_is_not_answered():
     assert result.error_code is ErrorCode.not_leader_or_follower
 
 
-@pytest.mark.parametrize("protocol", [1, 2])
-def test_delayed_abort_by_an_administrator_spares_the_producers_next_transaction(protocol):
-    scene = Scene(protocol)
-    cluster, producer = scene.cluster, scene.producer
-    scene.write([scene.place])
-    cluster.lost = lambda node, group, message: isinstance(peer_message(message), AbortRequest)
+def send_abort_marker(scene):
     marker = {
-        "producer_id": producer.producer_id,
-        "producer_epoch": producer.epoch,
+        "producer_id": scene.producer.producer_id,
+        "producer_epoch": scene.producer.epoch,
         "transaction_result": False,
         "topics": ({"name": "t", "partition_indexes": (scene.place,)},),
         "coordinator_epoch": -1,
     }
-    client = cluster.client(scene.leader)
-    number = client.send(ApiKey.WRITE_TXN_MARKERS, 1, markers=(marker,))
+    client = scene.cluster.client(scene.leader)
+    return client, client.send(ApiKey.WRITE_TXN_MARKERS, 1, markers=(marker,))
+
+
+def test_abort_by_an_administrator_succeeds_although_the_coordinators_response_is_lost():
+    scene = Scene(2)
+    cluster = scene.cluster
+    scene.write([scene.place])
+    cluster.lost = lambda node, group, message: isinstance(peer_message(message), Ack)
+    client, number = send_abort_marker(scene)
+    cluster.run_until(lambda: number in client.answers)
+    (result,) = client.answers[number].markers[0].topics[0].partitions
+    assert result.error_code is ErrorCode.none
+
+
+@pytest.mark.parametrize("protocol", [1, 2])
+def test_delayed_abort_by_an_administrator_spares_the_producers_next_transaction(protocol):
+    scene = Scene(protocol)
+    cluster = scene.cluster
+    scene.write([scene.place])
+    cluster.lost = lambda node, group, message: isinstance(peer_message(message), AbortRequest)
+    client, number = send_abort_marker(scene)
     cluster.advance(300)
     commit(scene)
     scene.wrote = {}
