@@ -120,6 +120,11 @@ class Groups:
             self._advance(now_ms)
             self._consumer.heartbeat(request, reply)
 
+    def is_classic(self, group_id: str) -> bool:
+        """Return whether the group is classic and has members, so that a joining KIP-848 member would upgrade it."""
+        group = self._shared.groups.get(group_id)
+        return group is not None and bool(group.members)
+
     # -- classic protocol
 
     def join(self, request: JoinRequest, now_ms: int, reply: JoinReply) -> None:

@@ -5,16 +5,20 @@ from __future__ import annotations
 from typing import Any
 from uuid import UUID
 
+from broker.api.waits import result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import HeartbeatRequest, HeartbeatResult
-from broker.net.call import Call
+from broker.groups.consumer.member import JOIN_EPOCH
+from broker.net.call import Call, Steps, stepwise
 from wire.codec.building import to_ms
+from wire.errors import ErrorCode
 from wire.request_types import ConsumerGroupHeartbeatRequest
 
 NAMES_ITSELF_VERSION = 1
 
 
-def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRequest) -> None:
+@stepwise
+def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRequest) -> Steps[None]:
     def reply(result: HeartbeatResult) -> None:
         call.answer(
             error_code=result.error,
@@ -37,6 +41,11 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
             ),
         )
 
+    # An upgrade takes the topics that this node does not know for deleted, and drops them from the assignments.
+    is_upgrade = request.member_epoch == JOIN_EPOCH and node.groups.is_classic(request.group_id)
+    if is_upgrade and not (yield from result_of(node.metadata_barrier.wait)):
+        reply(HeartbeatResult(error=ErrorCode.coordinator_load_in_progress))
+        return
     timeout_ms = to_ms(request.rebalance_timeout)
     node.groups.consumer_heartbeat(
         HeartbeatRequest(

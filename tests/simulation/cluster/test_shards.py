@@ -11,10 +11,13 @@ from broker.api.groups import find_coordinator
 from broker.config.broker_config import Limits
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.coordinator import manager
+from broker.groups.consumer.embedded import write_assignment
 from broker.replicas.raft.metadata_group import METADATA_GROUP
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, led_shards, shard_ranges
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, recovery_of
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge, read_committed
+from tests.support.sim.groups import Member
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields
 from tests.support.sim.routing import key_in_shard
@@ -187,6 +190,35 @@ def test_a_new_coordinator_first_learns_of_the_topics_that_the_old_one_knew():
         cluster.advance(150)
         assert deaf.shards.find(deaf.shards.number_of("g")) is ErrorCode.coordinator_load_in_progress
     assert cluster.coordinator_of("g").topics.get("new")
+
+
+def test_an_upgrade_to_the_consumer_protocol_keeps_assignments_of_a_topic_that_is_new_to_the_node():
+    cluster = started()
+    controller = cluster.controller().node_id
+    behind = other_than(cluster, controller)
+    cluster.move_coordinator("g", behind)
+    cluster.lost = lambda node, group, message: (
+        group == METADATA_GROUP and behind in (message.source, message.target)
+    )
+    topic = {"name": "new", "num_partitions": 1, "replication_factor": 1}
+    cluster.send(controller, ApiKey.CREATE_TOPICS, 7, topics=[topic], timeout=0)
+    cluster.run_until(lambda: cluster.members[controller].topics.get("new"))
+    classic = Member(cluster.client(behind), "g", "new")
+    classic.join()
+    classic.sync(write_assignment(0, {"new": frozenset({0})}))
+    client = cluster.client(behind)
+    joining = {"group_id": "g", "member_id": "m", "member_epoch": 0, "rebalance_timeout": 60_000}
+    number = client.send(
+        ApiKey.CONSUMER_GROUP_HEARTBEAT, 1, **joining, subscribed_topic_names=["new"], topic_partitions=[]
+    )
+    cluster.advance(100)
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: number in client.answers and cluster.members[behind].topics.get("new"))
+    members = cluster.shard_of("g").groups.describe_consumer_group("g").members
+    assert {one.member_id: list(one.assignment.values()) for one in members} == {
+        classic.member_id: [{0}],
+        "m": [],
+    }
 
 
 def test_transactions_offset_commits_and_heartbeats_do_not_touch_the_metadata_group():
