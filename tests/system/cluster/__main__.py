@@ -23,7 +23,7 @@ from tests.system.cluster.harness.machines import RaftishCluster
     "--keep", metavar="DIR", help="Directory in which to keep the nodes' data and logs.  [default: temporary]"
 )
 def main(faults: int, seed: int | None, nodes: int, target: str, keep: str | None) -> None:
-    """Kill, pause, partition and slow down the nodes of a cluster under load, and check what clients observed."""
+    """Kill, pause, partition, slow down and power off the nodes of a cluster under load, and check the history."""
     seed = seed or random.randrange(1, 1 << 31)
     with tempfile.TemporaryDirectory() as scratch:
         folder = Path(keep or scratch)

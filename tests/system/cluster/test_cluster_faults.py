@@ -39,10 +39,10 @@ def test_a_plan_has_every_fault_kind_and_is_reproducible():
 def test_logs_lose_nothing_under_every_kind_of_fault(tmp_path):
     with RaftishCluster(tmp_path) as cluster:
         load = LineLoad(cluster, 1)
-        campaign = Campaign(cluster, load, seed=chosen_seed(), faults=len(KINDS))
+        campaign = Campaign(cluster, load, seed=chosen_seed(), faults=len(cluster.fault_kinds))
         violations = campaign.run()
     assert not violations, "\n".join(map(str, violations[:10]))
-    assert sum(map(len, campaign.times.after.values())) == len(KINDS)
+    assert sum(map(len, campaign.times.after.values())) == len(cluster.fault_kinds)
 
 
 def test_a_log_that_acknowledges_too_early_is_detected(tmp_path):

@@ -7,7 +7,7 @@ from pathlib import Path
 from tests.simulation.history import Violation
 from tests.system.cluster.harness import evidence
 from tests.system.cluster.harness.campaign import Campaign
-from tests.system.cluster.harness.machines import BrokerCluster
+from tests.system.cluster.harness.machines import PoweredBrokerCluster
 from tests.system.cluster.harness.times import ServiceTimes
 
 
@@ -15,7 +15,7 @@ def run_brokers(folder: Path, nodes: int, seed: int, faults: int) -> tuple[list[
     """Return the violations and the outage times. Prints times and counts even if the run fails."""
     from tests.system.cluster.harness.broker_load import BrokerLoad
 
-    with BrokerCluster(folder, nodes) as cluster:
+    with PoweredBrokerCluster(folder, nodes, seed) as cluster:
         load = BrokerLoad(
             cluster.bootstrap,
             seed,
@@ -32,4 +32,4 @@ def run_brokers(folder: Path, nodes: int, seed: int, faults: int) -> tuple[list[
             return violations, campaign.times
         finally:
             load.close()
-            print(load.report(), flush=True)
+            print(f"{load.report()}\n  bytes unflushed at power cuts: {cluster.unflushed_bytes}", flush=True)

@@ -63,7 +63,7 @@ class Campaign:
         self.load = load
         self.seed = seed
         self.faults = faults
-        self.plan = troubles(seed, faults, cluster.nodes) if plan is None else plan
+        self.plan = troubles(seed, faults, cluster.nodes, cluster.fault_kinds) if plan is None else plan
         self.limits = limits
         self.times = ServiceTimes()
         self._say = say

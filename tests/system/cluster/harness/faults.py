@@ -9,6 +9,8 @@
     one way    traffic between two nodes is cut in one direction
     bad links  the node's traffic is delayed, and some is lost
     slow disk  the node's flushes are slow
+    power cut  SIGKILL, the loss of some or all unflushed writes, and a restart under a new boot id
+    blackout   a power cut of all nodes
 
 Some faults come in pairs. There may then be no majority, and service is expected to resume only when they end.
 """
@@ -18,20 +20,14 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, get_args
 
-Kind = Literal["kill", "pause", "isolate", "deaf", "mute", "part", "one way", "bad links", "slow disk"]
-KINDS: tuple[Kind, ...] = (
-    "kill",
-    "pause",
-    "isolate",
-    "deaf",
-    "mute",
-    "part",
-    "one way",
-    "bad links",
-    "slow disk",
-)
+PowerKind = Literal["power cut", "blackout"]
+Kind = Literal[
+    "kill", "pause", "isolate", "deaf", "mute", "part", "one way", "bad links", "slow disk", PowerKind
+]
+KINDS: tuple[Kind, ...] = get_args(Kind)
+KINDS_WITH_STEADY_POWER = tuple(kind for kind in KINDS if kind not in get_args(PowerKind))
 DOUBLE_CHANCE = 0.12
 
 
@@ -76,8 +72,7 @@ class Trouble:
     """Faults that begin and end together.
 
     `hold_s` is how long they last after service resumes, or in total if it cannot. With `reset`, affected TCP
-    connections are
-    reset at the end instead of resuming.
+    connections are reset at the end instead of resuming.
     """
 
     faults: tuple[Fault, ...]
@@ -87,7 +82,7 @@ class Trouble:
     @property
     def serves_meanwhile(self) -> bool:
         """Whether a healthy majority remains, so that each individual log stays writable."""
-        return len(self.faults) == 1
+        return len(self.faults) == 1 and self.faults[0].kind != "blackout"
 
     @property
     def commits_meanwhile(self) -> bool:
@@ -102,18 +97,17 @@ class Trouble:
         return " and ".join(map(str, self.faults))
 
 
-def troubles(seed: int, count: int, nodes: Sequence[int]) -> Iterator[Trouble]:
+def troubles(seed: int, count: int, nodes: Sequence[int], kinds: Sequence[Kind] = KINDS) -> Iterator[Trouble]:
     """Generate faults in rounds. Each round has every kind once, in a shuffled order."""
     rng = random.Random(f"troubles {seed}")
-    kinds: list[Kind] = []
+    remaining: list[Kind] = []
     for _ in range(count):
-        if not kinds:
-            kinds = list(KINDS)
-            rng.shuffle(kinds)
-        first = _fault(rng, kinds.pop(), nodes)
+        if not remaining:
+            remaining = rng.sample(kinds, len(kinds))
+        first = _fault(rng, remaining.pop(), nodes)
         faults = [first]
         if rng.random() < DOUBLE_CHANCE:
-            second = _fault(rng, rng.choice(KINDS), nodes)
+            second = _fault(rng, rng.choice(kinds), nodes)
             if second.node != first.node:
                 faults.append(second)
         yield Trouble(tuple(faults), rng.uniform(0.05, 0.5), rng.random() < 0.5)

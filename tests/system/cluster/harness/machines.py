@@ -1,8 +1,8 @@
 """Cluster nodes as real processes, with links that can be cut and disks that can be slowed.
 
 `ClusterUnderTest` starts the nodes and injects faults. Subclasses define what a node runs: `RaftishCluster` runs
-the small
-replicated log in `tests.system.cluster.raft_service`, and `BrokerCluster` runs brokers.
+the small replicated log in `tests.system.cluster.raft_service`, and `BrokerCluster` runs brokers.
+`PoweredBrokerCluster` can also lose power.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -20,7 +21,7 @@ from typing import ClassVar, Self
 
 from tests.support import shim
 from tests.support.broker_process import CHECKOUT, answers_api_versions, free_port
-from tests.system.cluster.harness.faults import Fault, Trouble
+from tests.system.cluster.harness.faults import KINDS, KINDS_WITH_STEADY_POWER, Fault, Kind, Trouble
 from tests.system.cluster.harness.line_client import LineClient
 from tests.system.cluster.harness.links import Address, Links
 
@@ -29,6 +30,7 @@ class ClusterUnderTest(ABC):
     """Nodes 1 to `size`. Leaving the `with` block stops all processes."""
 
     start_timeout_s: ClassVar[float] = 30.0
+    fault_kinds: ClassVar[tuple[Kind, ...]] = KINDS_WITH_STEADY_POWER
 
     def __init__(self, folder: Path, size: int = 3) -> None:
         self.folder = folder
@@ -57,14 +59,16 @@ class ClusterUnderTest(ABC):
     def _control(self, node: int) -> Path:
         return self.folder / f"{node}.slow-us"
 
+    def _environment(self, node: int) -> dict[str, str]:
+        return {"LD_PRELOAD": str(self._slow), "SLOWFLUSH_CONTROL": str(self._control(node))}
+
     def launch(self, node: int) -> None:
         assert node not in self.processes, f"node {node} is running"
-        env = {"LD_PRELOAD": str(self._slow), "SLOWFLUSH_CONTROL": str(self._control(node))}
         with (self.folder / f"{node}.log").open("ab") as log:
             self.processes[node] = subprocess.Popen(
                 self.command(node),
                 cwd=CHECKOUT,
-                env=os.environ | env,
+                env=os.environ | self._environment(node),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
@@ -128,11 +132,11 @@ class ClusterUnderTest(ABC):
         self.links.heal(reset=trouble.reset)
         for fault in trouble.faults:
             self._control(fault.node).unlink(missing_ok=True)
-            process = self.processes.get(fault.node)
-            if process is None:
-                self.launch(fault.node)
-            elif fault.kind == "pause":
-                process.send_signal(signal.SIGCONT)
+            if fault.kind == "pause" and fault.node in self.processes:
+                self.processes[fault.node].send_signal(signal.SIGCONT)
+        for node in self.nodes:
+            if node not in self.processes:
+                self.launch(node)
 
     def _kill(self, node: int) -> None:
         process = self.processes.pop(node)
@@ -210,3 +214,48 @@ class BrokerCluster(ClusterUnderTest):
 
     def answers(self, node: int) -> bool:
         return answers_api_versions(self.clients[node][1])
+
+
+class PoweredBrokerCluster(BrokerCluster):
+    """Brokers under the `powerloss` shim. `seed` decides which unflushed writes survive a power cut."""
+
+    fault_kinds = KINDS
+
+    def __init__(self, folder: Path, size: int, seed: int) -> None:
+        super().__init__(folder, size)
+        self.unflushed_bytes = 0
+        """The bytes that were unflushed at the power cuts so far."""
+        self._random = random.Random(seed)
+        self._powerloss = shim.require("powerloss")
+        self._power = {node: shim.PowerCut(folder / str(node)) for node in self.nodes}
+        for power in self._power.values():
+            power.switch_on()
+
+    def _environment(self, node: int) -> dict[str, str]:
+        shims = {"LD_PRELOAD": f"{self._powerloss}:{self._slow}"}
+        return super()._environment(node) | self._power[node].env | shims
+
+    def _begin(self, fault: Fault) -> None:
+        match fault.kind:
+            case "power cut":
+                self._cut_power((fault.node,))
+            case "blackout":
+                self._cut_power(self.nodes)
+            case _:
+                super()._begin(fault)
+
+    def _cut_power(self, nodes: tuple[int, ...]) -> None:
+        running = [node for node in nodes if node in self.processes]
+        for node in running:
+            self.processes[node].kill()  # all at once, so that no node has time to react to another's death
+        for node in running:
+            self._kill(node)
+        for power in (self._power[node] for node in nodes):
+            self.unflushed_bytes += power.unflushed_bytes()
+            power.cut(self._random if self._random.random() < 0.7 else None)
+            power.switch_on()
+
+    def stop(self) -> None:
+        super().stop()
+        for power in self._power.values():
+            power.switch_off()
