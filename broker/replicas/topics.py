@@ -249,11 +249,12 @@ class RangeTopics:
         self._by_range_count[topic.range_count].add(name)
         for first, last, group in groups:
             self.on_changed(group)
-            if first == len(topic.partitions):
-                self._grow(topic, group, first, last)
-            else:
-                self._groups |= dict.fromkeys(topic.partitions[first : last + 1], group)
+            # A node that was behind may learn of added partitions only after they were merged with old ones.
+            if known := topic.partitions[first : last + 1]:
+                self._groups |= dict.fromkeys(known, group)
                 self._serve(group)
+            if last >= len(topic.partitions):
+                self._grow(topic, group, len(topic.partitions), last)
 
     def _put_in_force(self, topic: ReplicatedTopic) -> None:
         for group, _ in topic.groups:
