@@ -3,7 +3,7 @@
 The target nodes are those of one of the ranges, chosen so that the fewest bytes are copied. They stay fixed for the
 whole merge. Once all ranges are there, the merge continues as in `succession` and its record is deleted. If a target
 node is lost or a conflicting split is requested, the merge is given up. Its record then keeps the reason until the
-topic's ranges change again.
+topic's next merge.
 
 A new replica becomes a voter before an old one is removed, so every range is complete whenever the merge is given up.
 Placement later removes surplus replicas.

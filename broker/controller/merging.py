@@ -104,7 +104,7 @@ class Merging:
         log.warning("%s: the merge of %d-%d is given up: %s", topic, merge.first, merge.last, reason)
 
     def done_ops(self, topic: str) -> list[Op]:
-        """Return the operations that delete the topic's merge record, for the write that changes its ranges."""
+        """Return the operations that delete the topic's merge record, for the write that starts a merge."""
         return [Delete(keys.merge(topic))] if self.of(topic) is not None else []
 
     # Queries.

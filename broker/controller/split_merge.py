@@ -261,7 +261,9 @@ class SplitMergeController:
             assert found is not None
             changed = succession.requested(RangeRecord.of(found.value), children)
             ops.append(Put(key, changed.value(), found.version))
-        self._store.apply([*ops, *self._merging.done_ops(changed.topic)])
+        if len(parents) > 1:
+            ops += self._merging.done_ops(changed.topic)
+        self._store.apply(ops)
 
     def _create_children(self) -> None:
         """Create the children of each split or merge whose parents have all ended their logs."""

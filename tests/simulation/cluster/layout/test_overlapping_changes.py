@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
-from tests.simulation.cluster.harness.sim_reshapes import layout
-from tests.simulation.cluster.layout.test_merges import ask, on_record
+from tests.simulation.cluster.harness.sim_reshapes import layout, spans
+from tests.simulation.cluster.layout.test_merges import ask, on_record, world
+from wire.errors import KafkaError
 
 
 def grow(cluster, count):
@@ -41,9 +42,27 @@ def test_node_that_missed_a_growth_and_a_merge_gets_the_new_partitions():
     write_more([Writer(cluster, "t", 1)], 1)
 
 
+def test_split_of_other_partitions_does_not_end_a_merge():
+    cluster, _ = world(2, factor=1, partitions=6)
+    ask(cluster, 0, 3)
+    cluster.run_until(lambda: on_record(cluster) is not None)
+    controller = cluster.controller()
+    layouts = controller.node.controller.layouts
+    layouts.split(controller.topics.get("t"), [5], lambda result: None)
+    controller.transfer_leadership(follower(cluster))  # The merge request ends with its controller.
+    cluster.run_until(lambda: spans(cluster, "t") == [(0, 3), (4, 4), (5, 5)], max_ms=10_000)
+
+
 def cancel_merge_by_split(cluster):
     answers = ask(cluster, 0, 3)
     cluster.run_until(lambda: on_record(cluster) is not None)
     assert layout(cluster, "split", "t", at=(1,)).error == 0
     cluster.run_until(lambda: answers)
     return answers[0]
+
+
+def test_split_within_a_range_cancels_its_merge():
+    cluster, _ = world(3, factor=1, partitions=6)
+    with_reason = cancel_merge_by_split(cluster)
+    assert isinstance(with_reason, KafkaError)
+    assert with_reason.message == "the merge was given up: a split at 1 was asked for"
