@@ -102,9 +102,10 @@ class Reassigner:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
             return
         ranges = stored_ranges(self._store, topic.groups)
+        merge = self._merging.of(topic.name)
         if (
             self._pending(topic)
-            or self._store.get(keys.merge(topic.name)) is not None
+            or (merge is not None and not merge.given_up)
             or any(one.becomes for one in ranges.values())
             or record.value["partitions"] != len(topic.partitions)
         ):

@@ -66,3 +66,13 @@ def test_split_within_a_range_cancels_its_merge():
     with_reason = cancel_merge_by_split(cluster)
     assert isinstance(with_reason, KafkaError)
     assert with_reason.message == "the merge was given up: a split at 1 was asked for"
+
+
+def test_replication_factor_can_change_after_a_merge_was_given_up():
+    cluster, _ = world(4, factor=1, partitions=6)
+    answers = ask(cluster, 0, 3)
+    cluster.run_until(lambda: on_record(cluster) is not None)
+    assert layout(cluster, "split", "t", at=(2,)).error == 0
+    cluster.run_until(lambda: answers)
+    assert on_record(cluster).given_up
+    assert layout(cluster, "replicate", "t", factor=2).error == 0
