@@ -186,6 +186,7 @@ class ControllerTopics:
         factor: int,
         assignment: Assignment,
         restored: Restored | None = None,
+        wanted: int = 0,
     ) -> Iterator[Put]:
         """Yield the records of the ranges that hold `count` new partitions. Raises KafkaError, StoreFailed."""
         placed = assigned_ranges(first, assignment) if assignment else self._place(first, count, factor)
@@ -193,7 +194,7 @@ class ControllerTopics:
         for (begin, end), replicas in placed:
             group = self.new_group()
             record = RangeRecord(
-                name, topic_id.bytes, begin, end, replicas, now_ms, assigned=bool(assignment)
+                name, topic_id.bytes, begin, end, replicas, now_ms, wanted=wanted, assigned=bool(assignment)
             )
             if restored and any(offsets := restored.start_offsets[begin : end + 1]):
                 record = replace(record, start_offsets=tuple(offsets))
@@ -306,9 +307,12 @@ class ControllerTopics:
             return
 
         def ops() -> list[Op]:
-            first = self._topics.ranges[topic.group_of(0)]
-            factor = min(first.factor, len(first.replicas))
-            ranges = self._range_ops(topic.name, topic.id, have, count - have, factor, assignment)
+            first = next(one for one in self._stored_ranges(topic).values() if not (one.first or one.retired))
+            # There may be too few nodes for the full factor. Placement then adds the other replicas later.
+            factor, wanted = min(first.factor, len(first.replicas)), 0 if assignment else first.factor
+            ranges = self._range_ops(
+                topic.name, topic.id, have, count - have, factor, assignment, wanted=wanted
+            )
             return [
                 Put(keys.topic(topic.name), {**record.value, "partitions": count}, record.version),
                 *ranges,

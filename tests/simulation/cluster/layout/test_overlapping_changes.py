@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout, spans
-from tests.simulation.cluster.layout.test_merges import ask, on_record, world
+from tests.simulation.cluster.layout.test_merges import ask, on_record, records, world
 from wire.errors import KafkaError
 
 
@@ -76,3 +76,11 @@ def test_replication_factor_can_change_after_a_merge_was_given_up():
     cluster.run_until(lambda: answers)
     assert on_record(cluster).given_up
     assert layout(cluster, "replicate", "t", factor=2).error == 0
+
+
+def test_partitions_added_while_the_replication_factor_rises_get_the_new_factor():
+    cluster = SimRanges(5)
+    cluster.create_topic("t", 1, factor=1)
+    assert layout(cluster, "replicate", "t", factor=3).error == 0
+    grow(cluster, 2)
+    cluster.run_until(lambda: [len(one.replicas) for one in records(cluster).values()] == [3, 3], 15_000)
