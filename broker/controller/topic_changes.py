@@ -338,7 +338,7 @@ class ControllerTopics:
     def configure(self, topic: ReplicatedTopic, config: dict[str, str], done: Done) -> None:
         """Replace the topic's settings with `config`, which must have been validated."""
         record = self._store.get(keys.topic(topic.name))
-        if record is None:
+        if record is None or record.value["id"] != topic.id.bytes:
             done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
             return
         changed = {**record.value, "config": config}
@@ -346,6 +346,10 @@ class ControllerTopics:
 
     def delete(self, topic: ReplicatedTopic, done: Done) -> None:
         """Delete the topic's records. Each node then deletes its replicas."""
+        record = self._store.get(keys.topic(topic.name))
+        if record is None or record.value["id"] != topic.id.bytes:
+            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
+            return
         ops: list[Op] = [
             Delete(keys.topic(topic.name)),
             Delete(keys.log_starts(topic.name)),

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
+import pytest
+
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_ranges, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout, spans
 from tests.simulation.cluster.layout.test_merges import ask, on_record, records, world
-from wire.errors import KafkaError
+from wire.errors import ErrorCode, KafkaError
 
 
 def grow(cluster, count):
@@ -84,3 +86,23 @@ def test_partitions_added_while_the_replication_factor_rises_get_the_new_factor(
     assert layout(cluster, "replicate", "t", factor=3).error == 0
     grow(cluster, 2)
     cluster.run_until(lambda: [len(one.replicas) for one in records(cluster).values()] == [3, 3], 15_000)
+
+
+@pytest.mark.parametrize("change", ["delete", "configure"])
+def test_change_of_a_deleted_topic_does_not_reach_a_new_one_of_the_same_name(change):
+    cluster = SimRanges(6)
+    cluster.create_topic("t", 1)
+    member = cluster.controller()
+    topics, results = member.node.controller.topics, []
+    old = topics.get("t")
+    topics.delete(old, lambda error: None)
+    topics.create("t", 1, {}, lambda result: None)
+    assert topics.get("t") is old, "requests find the old topic until its deletion is committed"
+    if change == "delete":
+        topics.delete(old, results.append)
+    else:
+        topics.configure(old, {"retention.ms": "1"}, results.append)
+    cluster.advance(500)
+    assert [one.topic_id for one in topic_ranges(member).values()] == [one.id.bytes for one in member.topics]
+    assert topics.get("t").config == {}
+    assert results[0].code is ErrorCode.unknown_topic_or_partition
