@@ -151,10 +151,12 @@ class SplitMergeController:
             if group is None:
                 await self._wait(topic, deadline_ms)
                 continue
-            spans = succession.cut(ranges[group].first, ranges[group].last, at)
-            if len(ranges) - 1 + len(spans) > self._max_ranges:
+            starts = {one.first for one in ranges.values()}
+            planned = {first for one in ranges.values() for _, first, _ in one.becomes}
+            if len(starts.union(planned, at)) > self._max_ranges:
                 raise KafkaError(ErrorCode.policy_violation, f"a topic has at most {self._max_ranges} ranges")
-            self.record_request({group: ranges[group]}, spans)
+            record = ranges[group]
+            self.record_request({group: record}, succession.cut(record.first, record.last, at))
             changed = True
 
     async def _merge(self, topic: ReplicatedTopic, first: int, last: int) -> Arranged:

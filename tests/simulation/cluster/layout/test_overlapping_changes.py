@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.config.broker_config import Limits
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_ranges, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout, spans
 from tests.simulation.cluster.layout.test_merges import ask, on_record, records, world
@@ -106,3 +107,11 @@ def test_change_of_a_deleted_topic_does_not_reach_a_new_one_of_the_same_name(cha
     assert [one.topic_id for one in topic_ranges(member).values()] == [one.id.bytes for one in member.topics]
     assert topics.get("t").config == {}
     assert results[0].code is ErrorCode.unknown_topic_or_partition
+
+
+def test_split_of_several_ranges_respects_the_limit_and_is_refused_as_a_whole():
+    cluster = SimRanges(7, limits=Limits(ranges_per_topic=4))
+    cluster.create_topic("t", 6)
+    assert layout(cluster, "split", "t", at=(1, 3, 5)).error == ErrorCode.policy_violation
+    cluster.advance(500)
+    assert len(spans(cluster, "t")) == 3
