@@ -313,7 +313,7 @@ class ReplicaLoader:
         hosted.range = RangeGroup(
             self._node_id, replica, partial(self._restore, hosted), lambda: self._led(hosted)
         )
-        self._attach_cleanup(hosted, replica)
+        self._attach(hosted, replica)
         hosted.move(Stage.HERE)
         if not self._is_recorded(hosted):
             self._owner.remove(hosted)
@@ -336,7 +336,9 @@ class ReplicaLoader:
             joined.raft.postpone_election(PREFERRED_LEADER_TIMEOUTS * joined.raft.config.election_timeout_ms)
         assert joined is hosted.range.group
 
-    def _attach_cleanup(self, hosted: HostedReplica, replica: RangeReplica) -> None:
+    def _attach(self, hosted: HostedReplica, replica: RangeReplica) -> None:
+        # The topic's settings may have changed while the files were being written.
+        replica.reconfigure(self._log_config(hosted.record))
         if hosted.compaction is not None:
             hosted.compaction.close()
         replica.on_damage = hosted.note_change
@@ -351,8 +353,7 @@ class ReplicaLoader:
         assert hosted.deleter is not None
 
         def opened(replica: RangeReplica) -> None:
-            self._attach_cleanup(hosted, replica)
-            replica.reconfigure(self._log_config(hosted.record))
+            self._attach(hosted, replica)
             self._events.on_open(hosted.number)
             self._child_bootstrap.check_soon()
 

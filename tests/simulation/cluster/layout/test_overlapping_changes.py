@@ -56,19 +56,14 @@ def test_split_of_other_partitions_does_not_end_a_merge():
     cluster.run_until(lambda: spans(cluster, "t") == [(0, 3), (4, 4), (5, 5)], max_ms=10_000)
 
 
-def cancel_merge_by_split(cluster):
+def test_split_within_a_range_cancels_its_merge():
+    cluster, _ = world(3, factor=1, partitions=6)
     answers = ask(cluster, 0, 3)
     cluster.run_until(lambda: on_record(cluster) is not None)
     assert layout(cluster, "split", "t", at=(1,)).error == 0
     cluster.run_until(lambda: answers)
-    return answers[0]
-
-
-def test_split_within_a_range_cancels_its_merge():
-    cluster, _ = world(3, factor=1, partitions=6)
-    with_reason = cancel_merge_by_split(cluster)
-    assert isinstance(with_reason, KafkaError)
-    assert with_reason.message == "the merge was given up: a split at 1 was asked for"
+    assert isinstance(answers[0], KafkaError)
+    assert answers[0].message == "the merge was given up: a split at 1 was asked for"
 
 
 def test_replication_factor_can_change_after_a_merge_was_given_up():
@@ -115,3 +110,20 @@ def test_split_of_several_ranges_respects_the_limit_and_is_refused_as_a_whole():
     assert layout(cluster, "split", "t", at=(1, 3, 5)).error == ErrorCode.policy_violation
     cluster.advance(500)
     assert len(spans(cluster, "t")) == 3
+
+
+def test_replica_gets_the_settings_that_changed_while_it_was_being_created():
+    cluster = SimRanges(8)
+    topics = cluster.controller().node.controller.topics
+    cluster.whole()
+    slow = cluster.members[follower(cluster)]
+    cluster.disks[slow.node_id].flush_delay_ms = 100
+    topics.create("t", 1, {}, lambda result: None, 3)
+    cluster.run_until(lambda: slow.topics.get("t"))
+    cluster.advance(
+        50
+    )  # The change is then applied between the flushes of the hard state and of the segment.
+    topics.configure(topics.get("t"), {"max.message.bytes": "5000000"}, lambda error: None)
+    cluster.advance(2_000)
+    (partition,) = slow.topics.get("t").partitions
+    assert partition.log.config.max_batch_bytes == 5_000_000
