@@ -1,4 +1,4 @@
-"""The key layout and indexes of the metadata store. See docs/design.md, "Metadata store".
+"""The key layout of the metadata store. See docs/design.md, "Metadata store".
 
 All keys are built and parsed here. Numbers are zero-padded, so key order is numeric order. Names that may contain
 "/" (transactional ids, group ids) are either escaped or placed last in the key.
@@ -7,11 +7,8 @@ All keys are built and parsed here. Numbers are zero-padded, so key order is num
 from __future__ import annotations
 
 from functools import lru_cache
-from typing import Any
 from urllib.parse import quote, unquote
 from uuid import UUID
-
-from txn.store import IndexSpec, Schema
 
 NODE = "/node"
 SHARD = "/shard"
@@ -101,9 +98,7 @@ def txid(transactional_id: str) -> str:
     return TXIDS + transactional_id
 
 
-@lru_cache(
-    maxsize=4_096
-)  # needed five times in the second between a transaction's first write and its deletion
+@lru_cache(maxsize=4_096)  # needed five times between a transaction's first write and its deletion
 def txn(key: TxnKey) -> str:
     return f"{TXNS}{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
 
@@ -224,12 +219,3 @@ def parse_group(path: str) -> tuple[str, str]:
     """Split a key under `/group/` into (group id, remainder)."""
     escaped, rest = path[len(GROUPS) :].split("/", 1)
     return unquote(escaped), rest
-
-
-def _sinks_by_age(key: str, value: Any) -> tuple[Any, ...] | None:
-    return (value["done_ms"], key)
-
-
-SINKS_BY_AGE = "sinks-by-age"
-
-SCHEMA = Schema(indexes={SINKS_BY_AGE: IndexSpec(SINKS, _sinks_by_age)})

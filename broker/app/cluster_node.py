@@ -182,7 +182,6 @@ class ClusterNode:
                 disk,
                 scheduler,
                 METADATA_DIRECTORY,
-                keys.SCHEMA,
                 rpc=self.rpc,
                 on_lead=self._lead,
                 on_follow=lambda: self._metadata_leader.follow(),

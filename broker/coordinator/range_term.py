@@ -22,7 +22,6 @@ from broker.replicas.raft.term_tasks import TermTasks
 from raftish.tasks import Signal, completion, next_iteration, sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import MAX_LOADS, ColdRead
-from txn import keys
 from txn.store import MetaStore, Options, Record, StoreFailed
 from txn.store.core.state import State
 from wire.errors import KafkaError
@@ -147,7 +146,6 @@ class RangeTerm:
         # A coordinator takes a topic that it does not know for deleted.
         await self._host.await_metadata(marks.metadata_index)
         state = State(
-            keys.SCHEMA,
             max_key_bytes=_OPTIONS.max_key_bytes,
             records={key: Record(value, LOADED_LSN) for key, value in replay.values.items()},
             lsn=LOADED_LSN,

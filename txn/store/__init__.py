@@ -3,7 +3,7 @@
 The package is a self-contained library and does not interpret its records. See docs/design.md, "Metadata store".
 
     store                   `MetaStore`, the public interface
-    core                    operations, the in-memory state and its indexes, watches; no I/O
+    core                    operations, the in-memory state, watches; no I/O
     journal                 the interface that makes batches durable
     replicated, leading     `Replicated`: one node's copy of a store that has its own Raft group
     replicated_snapshots,   the snapshot of such a store
@@ -35,7 +35,7 @@ from txn.store.core.ops import (
     Record,
     Value,
 )
-from txn.store.core.schema import IndexKey, IndexSpec, Options, Schema
+from txn.store.core.schema import Options
 from txn.store.core.watches import Change, Entry, Event, Snapshot, Watch
 from txn.store.replicated import Replicated
 from txn.store.store import MetaStore
@@ -53,8 +53,6 @@ __all__ = [
     "Diverged",
     "Entry",
     "Event",
-    "IndexKey",
-    "IndexSpec",
     "InvalidOperation",
     "LimitExceeded",
     "MetaStore",
@@ -66,7 +64,6 @@ __all__ = [
     "Put",
     "Record",
     "Replicated",
-    "Schema",
     "Snapshot",
     "StoreFailed",
     "TryAgain",

@@ -20,7 +20,7 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn.store.core.errors import Diverged, InvalidOperation, NotLeading, StoreFailed
 from txn.store.core.ops import Record, Value
-from txn.store.core.schema import Options, Schema
+from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
 from txn.store.core.watches import Entry, Snapshot, Watches
 from txn.store.frames import Image
@@ -33,7 +33,7 @@ class Replicated:
     """The state machine of a replicated store. Create it with `open`."""
 
     def __init__(
-        self, disk: Disk, directory: str, schema: Schema, scheduler: Scheduler, options: Options, image: Image
+        self, disk: Disk, directory: str, scheduler: Scheduler, options: Options, image: Image
     ) -> None:
         self.applied_lsn = image.lsn
         """The index of the last applied Raft entry, whether or not it is a batch."""
@@ -42,12 +42,7 @@ class Replicated:
         self._options = options
         self._scheduler = scheduler
         self._committed_lsn = image.lsn
-        self._state = State(
-            schema,
-            max_key_bytes=options.max_key_bytes,
-            records=image.records,
-            lsn=image.lsn,
-        )
+        self._state = State(max_key_bytes=options.max_key_bytes, records=image.records, lsn=image.lsn)
         self._watches = Watches(scheduler, self._committed_under)
         self._leading: LeaderJournal | None = None
         self.snapshots = ReplicatedSnapshots(
@@ -59,17 +54,17 @@ class Replicated:
 
     @classmethod
     def open(
-        cls, disk: Disk, directory: str, schema: Schema, scheduler: Scheduler, options: Options | None = None
+        cls, disk: Disk, directory: str, scheduler: Scheduler, options: Options | None = None
     ) -> Replicated:
         """Load the newest snapshot, or start empty if there is none. Blocks on disk I/O.
 
-        Raises `CorruptStore`, `UnknownFormat`, OSError, or any exception from an index's key function.
+        Raises `CorruptStore`, `UnknownFormat` or OSError.
         """
         # Loading creates millions of live objects, and collecting would double its time.
         was_enabled = gc.isenabled()
         gc.disable()
         try:
-            return cls(disk, directory, schema, scheduler, options or Options(), load_newest(disk, directory))
+            return cls(disk, directory, scheduler, options or Options(), load_newest(disk, directory))
         finally:
             if was_enabled:
                 gc.enable()
@@ -168,7 +163,7 @@ class Replicated:
     def restore(self, image: Image) -> None:
         """Install another node's snapshot, unless the local state is at least as new.
 
-        Each watch receives a new `Snapshot` event. Exceptions from an index's key function propagate.
+        Each watch receives a new `Snapshot` event.
         """
         if image.lsn <= self.applied_lsn:
             return

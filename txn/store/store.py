@@ -13,7 +13,7 @@ import msgpack
 
 from txn.store.core.errors import InvalidOperation, LimitExceeded, StoreFailed, TryAgain
 from txn.store.core.ops import RESERVED, Applied, Op, Record
-from txn.store.core.schema import IndexKey, Options
+from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
 from txn.store.core.waiters import Callback
 from txn.store.core.watches import EventCallback, Watch, Watches
@@ -51,16 +51,6 @@ class MetaStore:
         current value, and added records may be missed.
         """
         return self._state.scan(prefix, after, limit)
-
-    def scan_index(
-        self, name: str, low: IndexKey | None = None, high: IndexKey | None = None, limit: int | None = None
-    ) -> Iterator[tuple[IndexKey, str]]:
-        """Yield up to `limit` (index key, key) pairs with low <= index key < high, in order. None is unbounded.
-
-        Index keys are tuples, so low=(7,), high=(8,) selects all keys that start with 7. The store may change
-        during iteration, as in `scan`. Raises KeyError for an unknown index.
-        """
-        return self._state.scan_index(name, low, high, limit)
 
     def count(self, prefix: str) -> int:
         """Return the number of records under `prefix`, without iterating over them."""
@@ -101,7 +91,7 @@ class MetaStore:
             InvalidOperation: A key or value is invalid or too large (`LimitExceeded`).
             StoreFailed: The store cannot accept batches.
 
-        An exception, including one from an index's key function, leaves the store unchanged.
+        An exception leaves the store unchanged.
         """
         journal, state = self._journal, self._state
         batch = state.plan(ops, journal.begin())

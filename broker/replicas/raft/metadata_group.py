@@ -34,7 +34,7 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Task, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from txn.store import Diverged, MetaStore, NotLeading, Options, Schema, StoreFailed, TryAgain
+from txn.store import Diverged, MetaStore, NotLeading, Options, StoreFailed, TryAgain
 from txn.store.frames import Image
 from txn.store.replicated import Replicated
 
@@ -121,7 +121,6 @@ class MetadataGroup:
         disk: Disk,
         scheduler: Scheduler,
         directory: str,
-        schema: Schema,
         *,
         rpc: RpcEndpoint,
         on_lead: Callable[[MetaStore, int], None],
@@ -150,7 +149,7 @@ class MetadataGroup:
         self._on_lead = on_lead
         self._on_follow = on_follow
         self._fatal = fatal
-        self.replicated = Replicated.open(disk, directory, schema, scheduler, options)
+        self.replicated = Replicated.open(disk, directory, scheduler, options)
         self.log = FileLog(disk, scheduler, f"{directory}/log", part_bytes=limits.part_bytes)
         self._applied_term = 0
         self._members: tuple[int, Membership] | None = None
@@ -341,7 +340,7 @@ class MetadataGroup:
             self.log.restart_at(request.index, request.index_term)
         except FetchFailed as error:
             self._scheduler.call_soon(done, error)
-        except Exception as error:  # noqa: BLE001 - besides disk errors, a secondary index's function may raise anything
+        except Exception as error:  # noqa: BLE001 - a half-installed snapshot must stop the node
             self._fail(error)
         else:
             done(None)

@@ -20,7 +20,6 @@ from tests.support.produce_checks import check_produce_decoder
 from tests.support.record_checks import check_validation, check_walkers_agree
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
-from txn import keys
 from txn.store import CorruptStore, UnknownFormat
 from txn.store.replicated import Replicated
 from wire import codec
@@ -222,7 +221,7 @@ def _check_store(data: bytes) -> None:
     disk.make_dir("m")
     disk.replace("m/snapshot-0000000001", data)
     try:
-        Replicated.open(disk, "m", keys.SCHEMA, SimScheduler())
+        Replicated.open(disk, "m", SimScheduler())
     except (CorruptStore, UnknownFormat) as error:
         if "m/" not in str(error):
             raise AssertionError("the error does not name the file") from error

@@ -155,7 +155,7 @@ class ShardLeader(Leader):
         self.routes = Routes(self, layout)
         self._journal = Journal(self)
         loaded = {key: Record(stored.value, self.committed) for key, stored in records.items()}
-        state = State(keys.SCHEMA, max_key_bytes=_OPTIONS.max_key_bytes, records=loaded, lsn=self.committed)
+        state = State(max_key_bytes=_OPTIONS.max_key_bytes, records=loaded, lsn=self.committed)
         self._store = store = MetaStore(_OPTIONS, state, self._journal)
         self._coordinator = self._pending = self._offsets = None
         if group == COORDINATOR:

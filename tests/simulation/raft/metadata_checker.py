@@ -19,10 +19,6 @@ def require(condition, *reason):
         raise Violation(" ".join(str(part) for part in reason))
 
 
-def index_key(key, value):
-    return (value["n"],) if type(value) is dict and "n" in value else None
-
-
 class Naive:
     """The contents after every entry: {key: (value, version)}."""
 
@@ -141,8 +137,8 @@ class Checker:
 
     # States.
 
-    def state(self, node, lsn, contents, indexed):
-        """Check the contents and index of a node that has applied everything up to `lsn`."""
+    def state(self, node, lsn, contents):
+        """Check the contents of a node that has applied everything up to `lsn`."""
         require(lsn < len(self.entries), "node", node, "is at", lsn, "which was never committed")
         expected = self.naive.at[lsn]
         require(
@@ -152,11 +148,6 @@ class Checker:
              if contents.get(key) != expected.get(key)},
             "that differs",
         )  # fmt: skip
-        places = (
-            (index_key(key, value), key) for key, (value, _) in expected.items() if key.startswith("/i/")
-        )
-        wanted = sorted(pair for pair in places if pair[0] is not None)
-        require(indexed == wanted, "node", node, "at", lsn, "has the index", indexed, "not", wanted)
 
     def read(self, key, record, floor):
         """Check a confirmed read that began after everything up to `floor` was acknowledged."""

@@ -8,7 +8,6 @@ from broker.replicas.raft.metadata_group import MetadataGroup, Role
 from tests.support.fault_points import fault_point
 from txn.store import Entry, Replicated, Snapshot, leading
 from txn.store.core.errors import BatchLost
-from txn.store.core.indexes import SecondaryIndex
 from txn.store.core.state import State
 from txn.store.core.watches import Watches
 from txn.store.leading import LeaderJournal
@@ -59,10 +58,6 @@ def snapshot_without_the_applied_index():
 def snapshot_includes_uncommitted_batches():
     freeze = State.freeze
     return patch.object(State, "freeze", lambda self, without=(): freeze(self))
-
-
-def does_not_roll_back_indexes():
-    return patch.object(SecondaryIndex, "revert", lambda self, change: None)
 
 
 def watches_lost_at_a_restore():
@@ -125,7 +120,6 @@ MUTANTS = (
     counts_batches_in_place_of_entries,
     snapshot_without_the_applied_index,
     snapshot_includes_uncommitted_batches,
-    does_not_roll_back_indexes,
     watches_lost_at_a_restore,
     watches_start_from_uncommitted_state,
     leads_before_it_has_caught_up,

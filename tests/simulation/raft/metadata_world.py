@@ -14,7 +14,7 @@ from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
 from raftish.host.host import Host
-from tests.simulation.raft.metadata_checker import Checker, Watcher, index_key, require
+from tests.simulation.raft.metadata_checker import Checker, Watcher, require
 from tests.support.peer_messages import endpoint
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
@@ -22,11 +22,9 @@ from txn.store import (
     BatchLost,
     Conflict,
     Delete,
-    IndexSpec,
     Options,
     OutcomeUnknown,
     Put,
-    Schema,
     StoreFailed,
 )
 
@@ -46,7 +44,6 @@ OPTIONS = Options(
     snapshot_pause_ms=1,
 )
 LIMITS = LogLimits(part_bytes=1000, keep_bytes=500)
-SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
 KEYS = [f"/i/{n}" for n in range(5)] + [f"/k/{n}" for n in range(5)]
 FIRST = "meta"
 
@@ -110,7 +107,6 @@ class Node:
             disk,
             process,
             FIRST,
-            SCHEMA,
             rpc=self.rpc,
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
@@ -162,8 +158,7 @@ class Node:
         replicated = self.meta.replicated
         if replicated.view.lsn <= replicated.applied_lsn:
             contents = {key: tuple(record) for key, record in replicated.view.scan("")}
-            indexed = list(replicated.view.scan_index("n"))
-            self.world.checker.state(self.name, replicated.applied_lsn, contents, indexed)
+            self.world.checker.state(self.name, replicated.applied_lsn, contents)
 
     def _fatal(self, error):
         self.world.failures.append(error)

@@ -1,1 +1,1 @@
-"""The metadata store's in-memory state, indexes and watches. No I/O."""
+"""The metadata store's in-memory state and watches. No I/O."""

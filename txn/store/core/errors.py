@@ -22,7 +22,7 @@ class Conflict(MetaStoreError):
 
 
 class InvalidOperation(MetaStoreError, ValueError):
-    """A key, value or index key is invalid, so the batch was not applied."""
+    """A key or value is invalid, so the batch was not applied."""
 
 
 class LimitExceeded(InvalidOperation):

@@ -1,34 +1,8 @@
-"""A store's static configuration: indexes and limits."""
+"""A store's limits and timing."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
-from typing import Any
-
-from txn.store.core.ops import Value
-
-IndexKey = tuple[Any, ...]
-"""The sort key of an index entry. Elements are int, str, bytes or bool, with the same types in every entry."""
-
-
-@dataclass(frozen=True, slots=True)
-class IndexSpec:
-    """An index over the records whose key starts with `prefix`.
-
-    `key_of(key, value)` returns the record's index key, or None to leave the record out. It must be a pure
-    function, because indexes are not stored but rebuilt at every startup.
-    """
-
-    prefix: str
-    key_of: Callable[[str, Value], IndexKey | None]
-
-
-@dataclass(frozen=True, slots=True)
-class Schema:
-    """The indexes of a store. The owner declares them at startup; they are not stored."""
-
-    indexes: Mapping[str, IndexSpec] = field(default_factory=dict)
+from dataclasses import dataclass
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,4 +1,4 @@
-"""The store's in-memory state: a sorted map of records and its indexes. No I/O and no clock.
+"""The store's in-memory state: a sorted map of records. No I/O and no clock.
 
 `plan` validates a batch and computes its net effect without changing anything, so `commit` cannot fail. A batch is
 therefore atomic, and readers never see part of one.
@@ -7,12 +7,11 @@ therefore atomic, and readers never see part of one.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, zip_longest
+from itertools import zip_longest
 
 from msgspec import Struct
 
 from txn.store.core.errors import Conflict, InvalidOperation, LimitExceeded
-from txn.store.core.indexes import IndexChange, SecondaryIndex
 from txn.store.core.ops import (
     ABSENT,
     ANY,
@@ -24,7 +23,6 @@ from txn.store.core.ops import (
     Record,
     Value,
 )
-from txn.store.core.schema import IndexKey, Schema
 from txn.store.core.sorted_set import LazySortedSet
 from txn.store.core.view import FrozenView
 
@@ -41,46 +39,31 @@ class Batch(Struct, frozen=True):
     deletes: list[str]
     replaced: list[Record | None]
     """The previous records of the keys in `puts`, and then of those in `deletes`."""
-    index_changes: list[IndexChange]
 
     @property
     def effects(self) -> list[Effect]:
-        """Built on demand, because only watches, snapshots, indexes and rollbacks need them."""
+        """Built on demand, because only watches, snapshots and rollbacks need them."""
         written = [_new(Record, (value, self.lsn)) for value in self.puts.values()]
         return list(zip_longest([*self.puts, *self.deletes], self.replaced, written))
 
 
 class State:
-    """The records, their indexes and the lsn of the last batch."""
+    """The records and the lsn of the last batch."""
 
-    def __init__(
-        self,
-        schema: Schema,
-        *,
-        max_key_bytes: int,
-        records: dict[str, Record] | None = None,
-        lsn: int = 0,
-    ) -> None:
+    def __init__(self, *, max_key_bytes: int, records: dict[str, Record] | None = None, lsn: int = 0) -> None:
         self.lsn = lsn
         self._max_key_bytes = max_key_bytes
         self._short_key = max_key_bytes // 4
         """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
         self._records: dict[str, Record] = {} if records is None else records
         self._keys = LazySortedSet(self._records)
-        self._indexes = {name: SecondaryIndex(name, spec) for name, spec in schema.indexes.items()}
-        self._indexed_prefixes = tuple(spec.prefix for spec in schema.indexes.values())
-        for index in self._indexes.values():
-            index.rebuild(self._records)
-        self._plans = 0
         self._view: FrozenView | None = None
 
     def replace(self, records: dict[str, Record], lsn: int) -> None:
-        """Replace the whole state. No view may be frozen. Exceptions from index key functions propagate."""
+        """Replace the whole state. No view may be frozen."""
         assert self._view is None, "a frozen view of it is being read"
         self._records = records
         self._keys = LazySortedSet(records)
-        for index in self._indexes.values():
-            index.rebuild(records)
         self.lsn = lsn
 
     def __len__(self) -> int:
@@ -135,20 +118,7 @@ class State:
         return self._batch(lsn, puts, deletes)
 
     def _batch(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
-        keys = [*puts, *deletes]
-        batch = Batch(lsn, puts, deletes, [*map(self._records.get, keys)], [])
-        for key in keys:
-            if key.startswith(self._indexed_prefixes):
-                self._plan_indexes(batch)
-                break
-        return batch
-
-    def _plan_indexes(self, batch: Batch) -> None:
-        self._plans += 1
-        for effect in batch.effects:
-            for index in self._indexes.values():
-                if effect[0].startswith(index.prefix) and (change := index.plan(effect, self._plans)):
-                    batch.index_changes.append(change)
+        return Batch(lsn, puts, deletes, [*map(self._records.get, [*puts, *deletes])])
 
     def commit(self, batch: Batch) -> None:
         """Apply the most recently planned batch."""
@@ -164,8 +134,6 @@ class State:
         for key in batch.deletes:
             del records[key]
             self._keys.remove(key)
-        for change in batch.index_changes:
-            change.owner.apply(change)
         self.lsn = lsn
 
     def undo(self, batches: Sequence[Batch], lsn: int) -> None:
@@ -174,8 +142,6 @@ class State:
         A frozen view is not affected.
         """
         for batch in reversed(batches):
-            for change in reversed(batch.index_changes):
-                change.owner.revert(change)
             for key, old, new in reversed(batch.effects):
                 if self._view is not None:
                     self._view.keep(key, new)
@@ -241,19 +207,6 @@ class State:
             if len(keys) < size:
                 return
             start, above, size = keys[-1], True, _CHUNK
-
-    def scan_index(
-        self, name: str, low: IndexKey | None, high: IndexKey | None, limit: int | None
-    ) -> Iterator[tuple[IndexKey, str]]:
-        """Entries with low <= index key < high, in order; at most `limit`."""
-        entries = self._index(name).scan(low, high)
-        return entries if limit is None else islice(entries, limit)
-
-    def _index(self, name: str) -> SecondaryIndex:
-        index = self._indexes.get(name)
-        if index is None:
-            raise KeyError(f"no index named {name}")
-        return index
 
     # -- freezing
 

@@ -25,24 +25,15 @@ from txn.store import (
     Conflict,
     Delete,
     Event,
-    IndexSpec,
     MetaStore,
     Op,
     Options,
     Put,
     Record,
-    Schema,
     Snapshot,
 )
 
 Contents = dict[str, tuple[Any, int]]
-
-
-def index_key(key: str, value: Any) -> tuple[Any, ...] | None:
-    return (value["n"], key) if type(value) is dict else None
-
-
-SCHEMA = Schema(indexes={"n": IndexSpec("/i/", index_key)})
 
 OPTIONS = Options(
     snapshot_log_bytes=400,
@@ -163,7 +154,6 @@ class Pair:
             self.disk,
             self.scheduler,
             "a/meta",
-            SCHEMA,
             rpc=peer_endpoint(1, _NoNetwork(), self.scheduler, 1),
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
@@ -241,8 +231,6 @@ class Pair:
         )
         assert self.store.lsn <= self.model.lsn
         assert len(self.store) == len(contents)
-        expected = [(index_key(k, v), k) for k, (v, _) in contents.items() if k.startswith("/i/")]
-        assert list(self.store.scan_index("n")) == sorted(pair for pair in expected if pair[0] is not None)
 
     def check_mirrors(self) -> None:
         """Assert that the mirrors equal the store. No watch events may be pending."""

@@ -7,22 +7,19 @@ from typing import Any
 
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
-from txn.store import Applied, IndexSpec, MetaStore, Op, Options, Replicated, Schema
+from txn.store import Applied, MetaStore, Op, Options, Replicated
 
-SCHEMA = Schema(indexes={"at": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)})
 OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
 
 
 class Node:
     """A node that is also its own `Proposer`: proposals are appended to `log`."""
 
-    def __init__(
-        self, disk: SimDisk | None = None, options: Options = OPTIONS, schema: Schema = SCHEMA
-    ) -> None:
+    def __init__(self, disk: SimDisk | None = None, options: Options = OPTIONS) -> None:
         self.scheduler = SimScheduler()
         self.disk = disk or SimDisk(self.scheduler)
         self.disk.scheduler = self.scheduler
-        self.replicated = Replicated.open(self.disk, "m", schema, self.scheduler, options)
+        self.replicated = Replicated.open(self.disk, "m", self.scheduler, options)
         self.view = self.replicated.view
         self.log: dict[int, tuple[bytes, Callable[[], None]]] = {}
         self.last = self.replicated.applied_lsn
@@ -65,10 +62,8 @@ class Node:
 class Leader(Node):
     """A node that leads from lsn 0 on, or from its snapshot, and commits each batch that `apply` is given."""
 
-    def __init__(
-        self, disk: SimDisk | None = None, options: Options = OPTIONS, schema: Schema = SCHEMA
-    ) -> None:
-        super().__init__(disk, options, schema)
+    def __init__(self, disk: SimDisk | None = None, options: Options = OPTIONS) -> None:
+        super().__init__(disk, options)
         self.store = self.replicated.lead(self)
         self.snapshots = self.replicated.snapshots
 

@@ -75,13 +75,12 @@ def test_deposed_leader_rolls_back_to_the_committed_state() -> None:
     store = node.lead()
     store.apply([Put("/i/a", 1), Put("/i/b", 2), Put("/q/1", 0)])
     node.commit(2)
-    committed, index = node.contents(), list(node.view.scan_index("at"))
+    committed = node.contents()
     store.apply([Delete("/i/a"), Put("/i/b", 3), Put("/i/c", 4), Put("/q/1", 1)])
     store.apply([Put("/i/a", 9), Delete("/i/b"), Delete("/q/1")])
     assert node.contents() != committed
     node.replicated.follow(7)
     assert node.contents() == committed
-    assert list(node.view.scan_index("at")) == index
     with pytest.raises(NotLeading, match="node 7 leads"):
         store.apply([Put("/a", 1)])
     again = node.lead()
@@ -145,7 +144,6 @@ def test_follower_applies_committed_batches_across_lsn_gaps() -> None:
     node.replicated.committed(6, payload(["/i/x", 6], ["/a"]), own=False)
     assert node.told() == [("at 6", OK)]
     assert node.contents() == {"/i/x": (6, 6)}
-    assert list(node.view.scan_index("at")) == [((6,), "/i/x")]
     node.replicated.committed(6, payload(["/no", 1]), own=False)
     assert node.contents() == {"/i/x": (6, 6)}, "applied entries are skipped"
 
@@ -202,7 +200,7 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
         Change(10, "/a3", None, Record(1, 10)),
         Change(10, "/a2", Record(7, 9), None),
     ]
-    assert list(node.view.scan_index("at")) == [((3,), "/i/y")]
+    assert node.view.get("/i/y").value == 3
     assert node.replicated.note == ["n"]
     assert node.replicated.applied_lsn == 10
 

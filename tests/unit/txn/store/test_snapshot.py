@@ -13,10 +13,8 @@ from txn.store import (
     Applied,
     CorruptStore,
     Delete,
-    IndexSpec,
     Options,
     Put,
-    Schema,
     UnknownFormat,
     frames,
 )
@@ -204,10 +202,3 @@ def test_whole_frames_that_make_no_sense_are_refused(contents: list[tuple[int, A
     disk.replace(PATH, data)
     with pytest.raises(CorruptStore, match=reason):
         Leader(disk)
-
-
-def test_index_that_does_not_fit_the_records_is_refused() -> None:
-    node = filled(2)
-    node.snapshot()
-    with pytest.raises(TypeError):
-        Leader(node.disk, OPTIONS, Schema(indexes={"bad": IndexSpec("/", lambda key, value: (value["no"],))}))

@@ -8,16 +8,11 @@ import pytest
 
 from txn.store.core.errors import Conflict, InvalidOperation, LimitExceeded
 from txn.store.core.ops import ABSENT, WITHIN_BATCH, Delete, Op, Put, Record
-from txn.store.core.schema import IndexSpec, Schema
 from txn.store.core.state import Batch, State
-
-SCHEMA = Schema(
-    indexes={"by-n": IndexSpec("/i/", lambda key, value: value if type(value) is tuple else None)}
-)
 
 
 def make(**records: Any) -> State:
-    state = State(SCHEMA, max_key_bytes=100)
+    state = State(max_key_bytes=100)
     if records:
         apply(state, *(Put(f"/{name}", value) for name, value in records.items()))
     return state
@@ -196,11 +191,6 @@ class TestScan:
         assert [state.count(prefix) for prefix in ("", "/a/", "/b", "/c", "/")] == [3, 2, 1, 0, 3]
         apply(state, Delete("/a/1"), Put("/c", 1))
         assert [state.count(prefix) for prefix in ("", "/a/", "/b", "/c")] == [3, 1, 1, 1]
-
-
-def test_an_index_that_the_schema_lacks() -> None:
-    with pytest.raises(KeyError, match="nowhere"):
-        make().scan_index("nowhere", None, None, None)
 
 
 def test_only_the_batch_planned_last_can_be_committed() -> None:

@@ -18,7 +18,6 @@ from txn.store import (
     ABSENT,
     Conflict,
     Delete,
-    IndexSpec,
     InvalidOperation,
     LimitExceeded,
     MetaStore,
@@ -26,28 +25,23 @@ from txn.store import (
     Options,
     Put,
     Replicated,
-    Schema,
 )
 from txn.store.core.ops import Applied
 
-SCHEMA = Schema(
-    indexes={"n": IndexSpec("/i/", lambda key, value: (value,) if type(value) is int else None)},
-)
 OPTIONS = Options(max_key_bytes=64, max_value_bytes=1000, max_batch_bytes=3000)
 
 
 def fresh() -> MetaStore:
-    return Leader(None, OPTIONS, SCHEMA).store
+    return Leader(None, OPTIONS).store
 
 
-def test_get_scan_count_and_index() -> None:
+def test_get_scan_and_count() -> None:
     store = fresh()
     applied = store.apply([Put("/i/b", 2), Put("/i/a", 9), Put("/q/1", "s")])
     assert applied == Applied(1)
     assert store.get("/i/a") == (9, 1)
     assert store.get("/none") is None
     assert list(store.scan("/i/", after="/i/a", limit=5)) == [("/i/b", (2, 1))]
-    assert list(store.scan_index("n", low=(3,))) == [((9,), "/i/a")]
     assert store.count("/i/") == 2
     assert len(store) == 3
 
@@ -139,7 +133,7 @@ class TestLimits:
         store = fresh()
         with pytest.raises(LimitExceeded, match=what):
             store.apply([Put("/i/first", 1), *ops])
-        assert (store.lsn, len(store), list(store.scan_index("n"))) == (0, 0, [])
+        assert (store.lsn, len(store)) == (0, 0)
         assert store.apply([Put("/q/1", 1)]) == Applied(1)
 
     def test_up_to_the_limit(self) -> None:
@@ -165,7 +159,7 @@ class TestLimits:
 
 
 def test_a_batch_that_fails_leaves_no_trace_anywhere() -> None:
-    node = Leader(None, OPTIONS, SCHEMA)
+    node = Leader(None, OPTIONS)
     store = node.store
     store.apply([Put("/i/a", 1)])
     node.commit(node.last)
@@ -185,11 +179,11 @@ def test_a_batch_that_fails_leaves_no_trace_anywhere() -> None:
     node.scheduler.run_until_idle()
     assert len(events) == 1
     assert len(node.log) == changes
-    assert list(store.scan_index("n")) == [((1,), "/i/a")]
+    assert list(store.scan("")) == [("/i/a", (1, 1))]
 
 
 def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
-    node = Leader(None, OPTIONS, SCHEMA)
+    node = Leader(None, OPTIONS)
     store = node.store
     store.apply([Put("/a", 1)])
     node.commit(node.last)
@@ -203,7 +197,7 @@ def test_a_batch_without_effect_writes_nothing_and_has_the_last_lsn() -> None:
 
 
 def test_versions_continue_after_a_restart() -> None:
-    node = Leader(None, OPTIONS, SCHEMA)
+    node = Leader(None, OPTIONS)
     store = node.store
     store.apply([Put("/a", 1), Put("/q/1", 1)])
     store.apply([Delete("/a"), Delete("/q/1")])
@@ -243,9 +237,7 @@ async def test_snapshot_on_a_real_disk_and_loop(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
     disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
     node = Leader()
-    replicated = Replicated.open(
-        disk, "meta", SCHEMA, AsyncioScheduler(loop), Options(snapshot_step_records=20)
-    )
+    replicated = Replicated.open(disk, "meta", AsyncioScheduler(loop), Options(snapshot_step_records=20))
     for number in range(100):
         lsn = node.apply(Put(f"/i/{number}", number)).lsn
         replicated.committed(lsn, node.log[lsn][0], own=False)
@@ -253,6 +245,6 @@ async def test_snapshot_on_a_real_disk_and_loop(tmp_path: Path) -> None:
     replicated.snapshots.published = published.set_result
     replicated.snapshot(None)
     assert await published == 100
-    again = Replicated.open(disk, "meta", SCHEMA, AsyncioScheduler(loop))
+    again = Replicated.open(disk, "meta", AsyncioScheduler(loop))
     assert dict(again.view.scan("")) == dict(node.store.scan(""))
     disk.close()

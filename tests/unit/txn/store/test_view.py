@@ -5,12 +5,11 @@ import random
 import pytest
 
 from txn.store.core.ops import Delete, Put, Record
-from txn.store.core.schema import Schema
 from txn.store.core.state import State
 
 
 def make(names: list[str]) -> State:
-    state = State(Schema(), max_key_bytes=100)
+    state = State(max_key_bytes=100)
     state.commit(state.plan([Put(name, name) for name in names]))
     return state
 
