@@ -104,9 +104,8 @@ class ReplicatedSnapshots:
                 self._path,
                 self._scheduler,
                 self._options,
-                self._state,
+                self._state.copy_without(uncommitted),
                 lsn=lsn,
-                without=uncommitted,
                 note=note,
                 done=self._written,
             )

@@ -1,4 +1,4 @@
-"""Writes one snapshot file incrementally from a frozen view of the state.
+"""Writes one snapshot file incrementally from a copy of the records.
 
 Each step handles a bounded number of records and bytes, and the final flush runs off the event loop. The file is
 complete and durable when `done(None)` is called. It keeps its temporary name until the owner calls `finish`.
@@ -7,8 +7,8 @@ complete and durable when `done(None)` is called. It keeps its temporary name un
 from __future__ import annotations
 
 import contextlib
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
+from itertools import islice
 
 import msgpack
 
@@ -18,7 +18,6 @@ from storage.io.small_files import create_anew
 from txn.store import frames
 from txn.store.core.ops import RESERVED, Record, Value
 from txn.store.core.schema import Options
-from txn.store.core.state import Batch, State
 
 UNFINISHED = ".new"
 Written = Callable[[OSError | None], None]
@@ -33,18 +32,15 @@ class SnapshotFile:
         path: str,
         scheduler: Scheduler,
         options: Options,
-        state: State,
+        records: Mapping[str, Record],
         *,
         lsn: int,
-        without: Sequence[Batch] = (),
-        note: Value = None,
+        note: Value,
         done: Written,
     ) -> None:
-        """Start writing the current state.
+        """Start writing `records`, which are the state at `lsn` and must not change.
 
         Args:
-            lsn: The lsn of the state before the batches in `without`.
-            without: The most recent batches, whose effects are excluded; see `State.freeze`.
             note: Opaque data of the owner, stored with the snapshot.
             done: Called with None when the file is durable, or with the error.
         """
@@ -57,11 +53,8 @@ class SnapshotFile:
         self._path = path
         self._scheduler = scheduler
         self._options = options
-        self._state = state
-        self._view = state.freeze(without)
+        self._remaining = iter(records.items())
         self._done = done
-        self._backlog: deque[tuple[str, Record]] = deque()
-        self._is_frozen = True
         self._is_over = False
         self._packer = msgpack.Packer()
         scheduler.call_soon(self._write_some)
@@ -69,7 +62,7 @@ class SnapshotFile:
     def drop(self) -> None:
         """Abandon the snapshot and remove its file. No further callbacks run."""
         if not self._is_over:
-            self._end()
+            self._is_over = True
             self.file.close()
             with contextlib.suppress(OSError):  # Otherwise the next start removes it.
                 self._disk.remove(self._path + UNFINISHED)
@@ -83,21 +76,19 @@ class SnapshotFile:
         """Write the next chunk of records and schedule the following step."""
         if self._is_over:
             return
-        if not self._backlog:
-            taken = self._view.take(self._options.snapshot_step_records)
-            if taken is None:
-                self._write_end()
-                return
-            self._backlog.extend(taken)
         pack = self._packer.pack
         parts: list[bytes] = []
         count = 0
         size = 0
-        while self._backlog and size < self._options.snapshot_step_bytes:
-            key, (value, version) = self._backlog.popleft()
+        for key, (value, version) in islice(self._remaining, self._options.snapshot_step_records):
             parts += (pack(key), pack(version), pack(value))
             size += len(parts[-1])
             count += 1
+            if size >= self._options.snapshot_step_bytes:
+                break
+        if not count:
+            self._write_end()
+            return
         self.records += count
         head = self._packer.pack_array_header(3 * count)
         try:
@@ -108,7 +99,6 @@ class SnapshotFile:
         self._scheduler.call_later(self._options.snapshot_pause_ms, self._write_some)
 
     def _write_end(self) -> None:
-        self._release()
         try:
             self._write_frame(frames.END, msgpack.packb([self.records, RESERVED, self.note]))
             self._disk.start_flush(self.file, self._flushed)
@@ -124,12 +114,3 @@ class SnapshotFile:
     def _flushed(self, error: OSError | None) -> None:
         if not self._is_over:
             self._done(error)
-
-    def _release(self) -> None:
-        if self._is_frozen:
-            self._is_frozen = False
-            self._state.release()
-
-    def _end(self) -> None:
-        self._is_over = True
-        self._release()

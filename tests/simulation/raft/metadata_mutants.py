@@ -56,8 +56,8 @@ def snapshot_without_the_applied_index():
 
 
 def snapshot_includes_uncommitted_batches():
-    freeze = State.freeze
-    return patch.object(State, "freeze", lambda self, without=(): freeze(self))
+    copy_without = State.copy_without
+    return patch.object(State, "copy_without", lambda self, batches: copy_without(self, ()))
 
 
 def watches_lost_at_a_restore():

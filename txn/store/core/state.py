@@ -6,7 +6,7 @@ therefore atomic, and readers never see part of one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import zip_longest
 
 from msgspec import Struct
@@ -24,7 +24,6 @@ from txn.store.core.ops import (
     Value,
 )
 from txn.store.core.sorted_set import LazySortedSet
-from txn.store.core.view import FrozenView
 
 _FIRST_CHUNK = 32
 _CHUNK = 512
@@ -57,11 +56,9 @@ class State:
         """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
         self._records: dict[str, Record] = {} if records is None else records
         self._keys = LazySortedSet(self._records)
-        self._view: FrozenView | None = None
 
     def replace(self, records: dict[str, Record], lsn: int) -> None:
-        """Replace the whole state. No view may be frozen."""
-        assert self._view is None, "a frozen view of it is being read"
+        """Replace the whole state."""
         self._records = records
         self._keys = LazySortedSet(records)
         self.lsn = lsn
@@ -124,9 +121,6 @@ class State:
         """Apply the most recently planned batch."""
         lsn, records = batch.lsn, self._records
         assert lsn > self.lsn, f"batch {lsn} after {self.lsn}"
-        if self._view is not None:
-            for key, old, _ in batch.effects:
-                self._view.keep(key, old)
         for key, value in batch.puts.items():
             if key not in records:
                 self._keys.add(key)
@@ -137,14 +131,9 @@ class State:
         self.lsn = lsn
 
     def undo(self, batches: Sequence[Batch], lsn: int) -> None:
-        """Roll back the most recent batches, given oldest first, and restore `lsn`.
-
-        A frozen view is not affected.
-        """
+        """Roll back the most recent batches, given oldest first, and restore `lsn`."""
         for batch in reversed(batches):
             for key, old, new in reversed(batch.effects):
-                if self._view is not None:
-                    self._view.keep(key, new)
                 if old is None:
                     del self._records[key]
                     self._keys.remove(key)
@@ -208,22 +197,19 @@ class State:
                 return
             start, above, size = keys[-1], True, _CHUNK
 
-    # -- freezing
+    def copy_without(self, batches: Sequence[Batch]) -> dict[str, Record]:
+        """Return the records as they were before the most recent batches, given oldest first.
 
-    def freeze(self, without: Iterable[Batch] = ()) -> FrozenView:
-        """Return a frozen view for a snapshot. Only one may exist at a time; call `release` when finished.
-
-        `without` lists the most recent batches, oldest first, whose effects the view excludes.
+        Records are immutable, so the copy is shallow and takes a few milliseconds per 100,000.
         """
-        assert self._view is None, "one view at a time"
-        view = self._view = FrozenView(self._records, self._keys)
-        for batch in without:
+        records = self._records.copy()
+        for batch in reversed(batches):
             for key, old, _ in batch.effects:
-                view.keep(key, old)
-        return view
-
-    def release(self) -> None:
-        self._view = None
+                if old is None:
+                    del records[key]
+                else:
+                    records[key] = old
+        return records
 
 
 def _end_of(prefix: str) -> str | None:

@@ -125,7 +125,6 @@ def test_snapshot_write_fails_at_any_frame(frame: int) -> None:
     node.snapshot()
     assert node.snapshots.last_error is not None
     assert not node.disk.list("m")
-    assert node.store._state._view is None
 
 
 def test_failed_directory_flush_is_fatal() -> None:
