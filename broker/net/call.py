@@ -78,7 +78,7 @@ class Call(Struct, eq=False):
     read_ahead: ReadAhead | None = None
     """The connection's read-ahead cache, used by Fetch."""
     first_sequences: dict[Hashable, int] = {}
-    """The connection's batches that failed with a retriable error, used by Produce."""
+    """The connection's batches that may have to be retried, used by Produce."""
     stats: ApiStats = field(default_factory=ApiStats)
     """The counters of this request's API. A handler that uses `answer_raw` counts its error codes itself."""
     login: Login | None = None

@@ -152,41 +152,43 @@ def _append(
             wait = state.view.replica_wait(partition, topic.rules.min_insync_replicas)
             if wait is not None:
                 state.replica_waits[log] = wait
-        if not header.attributes & TRANSACTIONAL_BIT:
-            if node.participants.is_writing(partition, header.producer_id, header.producer_epoch):
-                call.stats.errors[ErrorCode.invalid_txn_state] += 1
-                return ProducePartitionResult(
-                    part.index,
-                    ErrorCode.invalid_txn_state,
-                    log_start_offset=partition.earliest_offset,
-                    error_message="non-transactional batch from a producer that has an open transaction",
-                )
-            appended = _append_plain(state.view, partition, header, records, overtakes=overtakes)
+        transaction = None
+        if header.attributes & TRANSACTIONAL_BIT:
+            producer = header.producer_id, header.producer_epoch
+            transaction = node.participants.writer(partition, producer)
+            if (
+                transaction is None
+                or transaction.transactional_id != state.transactional_id
+                or producer in call.refused_producers
+            ):
+                raise _not_joined(state, partition, producer, transaction)
+        elif node.participants.is_writing(partition, header.producer_id, header.producer_epoch):
+            call.stats.errors[ErrorCode.invalid_txn_state] += 1
+            return ProducePartitionResult(
+                part.index,
+                ErrorCode.invalid_txn_state,
+                log_start_offset=partition.earliest_offset,
+                error_message="non-transactional batch from a producer that has an open transaction",
+            )
+        txn_seq = transaction.key[2] if transaction is not None else 0
+        try:
+            appended = log.append(part.index, header, records, txn_seq=txn_seq, require_known_producer=True)
+            # Under transactions v2 no gap is forgiven, so no later batch can take the place of the first.
+            is_first = not header.base_sequence and (not txn_seq or call.version < IMPLICIT_ADD_VERSION)
+        except SequenceGap as gap:
+            if transaction is None:
+                _forgive_plain_gap(state.view, partition, header, gap, overtakes=overtakes)
+            else:
+                _forgive_gap(node, state, partition, transaction, gap, overtakes=overtakes)
+            appended, is_first = log.append(part.index, header, records, txn_seq=txn_seq), True
+        if is_first:
+            state.first_batches.append((log, retried_batches.remember(call, key, part.index, header)))
+        if transaction is None:
             if state.acks != -1:
                 partition.acknowledged_end = partition.end_offset
             # A duplicate has an old LSN, which must not lower that of the request's other writes to this log.
             state.durable_at[log] = max(appended.lsn, state.durable_at.get(log, 0))
             return _accepted(state, partition, header, appended)
-        producer = header.producer_id, header.producer_epoch
-        transaction = node.participants.writer(partition, producer)
-        if (
-            transaction is None
-            or transaction.transactional_id != state.transactional_id
-            or producer in call.refused_producers
-        ):
-            raise _not_joined(state, partition, producer, transaction)
-        try:
-            appended = log.append(
-                partition.index,
-                header,
-                records,
-                txn_seq=transaction.key[2],
-                # If the producer's first batch was lost, its second must not be accepted as the first.
-                require_known_producer=overtakes or call.version >= IMPLICIT_ADD_VERSION,
-            )
-        except SequenceGap as gap:
-            _forgive_gap(node, state, partition, transaction, gap, overtakes=overtakes)
-            appended = log.append(partition.index, header, records, txn_seq=transaction.key[2])
         if appended.duplicate:
             _check_duplicate(partition, transaction.key, appended)
         if transaction.durable:
@@ -226,35 +228,25 @@ def _rejected(
     if error.code in leader_hints.OF_PRODUCE:
         state.name_leader(partition, result)
     if error.retriable:
-        retried_batches.remember(state.call, key, part.index, part.records)
+        retried_batches.remember_rejected(state.call, key, part.index, part.records)
     return result
 
 
-def _append_plain(
-    view: RangesView, partition: Partition, header: BatchHeader, records: Any, *, overtakes: bool
-) -> Appended:
-    """Append a non-transactional batch.
+def _forgive_plain_gap(
+    view: RangesView, partition: Partition, header: BatchHeader, gap: SequenceGap, *, overtakes: bool
+) -> None:
+    """Raise the error for a gap before a non-transactional batch, unless the producer's state may have expired.
 
     Shortly after a leader change, a sequence gap gets NOT_ENOUGH_REPLICAS, which makes clients resend everything in
     order. librdkafka may send a batch to the new leader before it has requeued the previous one, which failed at
     the old leader. On OUT_OF_ORDER_SEQUENCE_NUMBER it would renumber all its batches under a new epoch, and
-    duplicate those that are in doubt in any partition. A transactional producer would abort, so `_append` treats it
-    the same way.
+    duplicate those that are in doubt in any partition. A transactional producer would abort, so `_forgive_gap` treats
+    it the same way.
     """
-    try:
-        return partition.log.append(partition.index, header, records, require_known_producer=True)
-    except SequenceGap as gap:
-        is_new_leader = view.became_leader_recently(partition)
-        may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
-        if (
-            not may_overtake
-            and header.producer_id not in partition.log.partition(partition.index).producers.states
-        ):
-            # The producer's state may have expired, so it can continue with any sequence.
-            return partition.log.append(partition.index, header, records)
-        if is_new_leader:
-            raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
-        raise
+    is_new_leader = view.became_leader_recently(partition)
+    may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
+    if may_overtake or header.producer_id in partition.producers.states:
+        raise KafkaError(ErrorCode.not_enough_replicas, gap.message) if is_new_leader else gap
 
 
 def _not_joined(
@@ -284,13 +276,15 @@ def _forgive_gap(
 ) -> None:
     """Drop the producer's sequence numbers if the gap may be due to lost batches of an aborted transaction.
 
-    Under transactions v1 the producer keeps its epoch, and continues after the last batch that was acknowledged.
+    Under transactions v1 the producer keeps its epoch, and continues after the last batch that was acknowledged. If
+    the partition does not know it, all its batches were lost or its state has expired.
 
     Raises:
-        KafkaError: The error for the gap in any other case. See `_append_plain` for NOT_ENOUGH_REPLICAS.
+        KafkaError: The error for the gap in any other case. See `_forgive_plain_gap` for NOT_ENOUGH_REPLICAS.
     """
-    follows_loss = node.participants.follows_loss(partition, transaction)
-    may_continue = follows_loss and not overtakes and state.call.version < IMPLICIT_ADD_VERSION
+    is_unknown = transaction.key[0] not in partition.producers.states
+    may_be_lost = is_unknown or node.participants.follows_loss(partition, transaction)
+    may_continue = may_be_lost and not overtakes and state.call.version < IMPLICIT_ADD_VERSION
     if state.view.tolerates_reordering(partition) and (state.view.has_peers or not may_continue):
         raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
     if not may_continue:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import partial
 
 from msgspec import Struct
@@ -37,6 +38,8 @@ class ProduceState(Struct, eq=False):
     """The request belongs to a durable transaction: the response waits for a flush, whatever `acks` says."""
     failed: dict[RangeReplica, Exception] = {}
     written: list[tuple[ProducePartitionResult, Partition, RangeReplica]] = []
+    first_batches: list[tuple[RangeReplica, Hashable]] = []
+    """The entries of `Call.first_sequences` to remove unless their log fails."""
     waiting: int = 0
     paused_at: set[tuple[RangeReplica, int]] = set()
     record_errors_left: int = MAX_RECORD_ERRORS
@@ -101,6 +104,9 @@ def _arrived(state: ProduceState, log: RangeReplica | None, error: Exception | N
     if state.failed:
         _mark_failed(state)
     call = state.call
+    for written_to, key in state.first_batches:
+        if written_to not in state.failed:
+            call.first_sequences.pop(key, None)
     encode = partial(encode_produce_response, call.version, call.correlation_id, state.results)
     if state.redirected:
         brokers = on_listener(state.view.brokers(), call.caller.listener)
