@@ -235,6 +235,8 @@ class Session:
         self._closed = True
         for call in self._calls:
             call.abandoned = True
+            if call.on_abandoned is not None:
+                call.on_abandoned()
         self._calls.clear()
         self._out.clear()
         self._queued.clear()

@@ -71,10 +71,9 @@ class _Fetch:
     __slots__ = (
         "_call",
         "_epoch",
+        "_is_busy",
         "_is_confirmed",
         "_is_expired",
-        "_is_finished",
-        "_is_reading",
         "_is_stale",
         "_max_bytes",
         "_min_bytes",
@@ -113,10 +112,11 @@ class _Fetch:
         self._watched: list[Partition] = []
         self._woken = False
         self._is_confirmed = False
-        self._is_reading = False
+        self._is_busy = False
+        """A read is in progress, or the request has been answered."""
         self._is_stale = False
         """A partition may have grown since the last read visited it, because that read was paused."""
-        self._is_expired = self._is_finished = False
+        self._is_expired = False
         self._topics: list[WantedTopic] = []
         self._order: list[int] = []
         """The read order, as topic index * MAX_ITEMS + entry index. Tuples would trigger garbage collections."""
@@ -174,94 +174,84 @@ class _Fetch:
                     yield topic.partitions[one.partition]
 
     def _read_or_wait(self) -> Steps[None]:
-        session = self._session
+        reader, session = self._reader, self._session
+        self._is_busy, self._is_stale = True, False
         if session is not None:
             yield from self._select_active(session)
-        if self._reader.is_read_committed:
-            self._reader.current = CurrentOffsets(self._node.read_barrier, self._view)
-            yield from self._reader.current.for_fetch(self._partitions())
+        if reader.is_read_committed and (reader.current is None or reader.is_unsure):
+            # A new leadership, such as that of a split's child, has to pass the read barrier too.
+            reader.current = CurrentOffsets(self._node.read_barrier, self._view)
+            yield from reader.current.for_fetch(self._partitions())
         results, size, final = yield from self._read()
-        if self._reader.beyond_end and not self._is_confirmed:
+        if reader.beyond_end and not self._is_confirmed:
             # OFFSET_OUT_OF_RANGE makes a consumer reset its position, so a deposed leader must not return it.
             self._is_confirmed = True
-            if self._view.confirm_leadership(
-                self._reader.beyond_end, lambda: self._call.run(self._read_or_wait())
-            ):
+            if self._view.confirm_leadership(reader.beyond_end, self._confirmed):
                 return
-        if self._reader.is_unsure and self._wait_ms > 0:
-            self._wait_ms -= UNSURE_MS
-            self._node.scheduler.call_later(UNSURE_MS, self._call.run, self._read_or_wait())
-            return
-        if final or size >= self._min_bytes or self._wait_ms <= 0:
+        # A closed session has no partitions either.
+        is_over = session is not None and (not len(session) or session.epoch != self._epoch)
+        has_enough = not reader.is_unsure and (final or size >= self._min_bytes)
+        if has_enough or is_over or self._is_expired or self._wait_ms <= 0:
+            self._stop_waiting()
             yield from self._answer(results)
             return
-        if session is not None:
-            session.on_change = self._wake
-            self._is_stale = session.has_changed
-        else:
-            self._watched += self._partitions()
-            for partition in self._watched:
-                partition.add_waiter(self._wake)
-        self._timer = self._node.scheduler.call_later(self._wait_ms + LATE_MS, self._expired)
-        if self._is_stale:
-            self._wake()  # no waiter was registered during the pauses
-
-    def _wake(self) -> None:
-        """Read again in the next event-loop iteration, once, however many partitions have grown."""
-        if self._is_reading:
-            self._is_stale = True
-        elif not self._woken:
-            self._woken = True
-            self._node.scheduler.call_soon(self._recheck)
-
-    def _expired(self) -> None:
-        self._timer = None
-        self._is_expired = True
-        self._stop()
-        self._recheck()
-
-    def _recheck(self) -> None:
-        self._woken = False
-        if self._call.abandoned:
-            self._stop()
-        elif not self._is_reading and not self._is_finished:
-            self._call.run(self._read_again())
-
-    def _read_again(self) -> Steps[None]:
-        self._is_reading, self._is_stale = True, False
-        if self._session is not None:
-            yield from self._select_active(self._session)
-        if self._reader.is_unsure and self._reader.current is not None:
-            # A new leadership, such as that of a split's child, has yet to pass the read barrier.
-            yield from self._reader.current.for_fetch(self._partitions())
-        results, size, final = yield from self._read()
-        if self._is_expired or (not self._reader.is_unsure and (final or size >= self._min_bytes)):
-            self._stop()
-            yield from self._answer(results)
-        elif self._reader.is_unsure:
+        self._is_busy = False
+        if self._timer is None:
+            self._start_waiting()
+        if reader.is_unsure:
             self._woken = True
             self._node.scheduler.call_later(UNSURE_MS, self._recheck)
         elif self._is_stale:
             self._wake()
 
-    def _stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+    def _start_waiting(self) -> None:
+        if self._session is not None:
+            self._session.on_change = self._wake
+            self._is_stale = self._session.has_changed
+        else:
+            self._watched += self._partitions()
+            for partition in self._watched:
+                partition.add_waiter(self._wake)
+        self._timer = self._node.scheduler.call_later(self._wait_ms + LATE_MS, self._expired)
+        self._call.on_abandoned = self._stop_waiting
+
+    def _stop_waiting(self) -> None:
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._timer = self._call.on_abandoned = None
         for partition in self._watched:
             partition.remove_waiter(self._wake)
-        self._watched.clear()
         if self._session is not None and self._session.epoch == self._epoch:
             self._session.on_change = None
+
+    def _wake(self) -> None:
+        """Read again in the next event-loop iteration, once, however many partitions have grown."""
+        if self._is_busy:
+            self._is_stale = True
+        elif not self._woken:
+            self._woken = True
+            self._node.scheduler.call_soon(self._recheck)
+
+    def _confirmed(self) -> None:
+        self._is_busy = False
+        self._recheck()
+
+    def _expired(self) -> None:
+        self._is_expired = True
+        self._recheck()
+
+    def _recheck(self) -> None:
+        self._woken = False
+        if not self._is_busy and not self._call.abandoned:
+            self._call.run(self._read_or_wait())
 
     def _read(self) -> Steps[tuple[list[FetchTopicResult], int, bool]]:
         """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
         size = 0
         final = self._reader.is_unsure = self._reader.has_remote_records = False
-        self._is_reading = True
-        session = self._session
-        is_watching = session is not None or bool(self._watched)
+        is_watching = self._session is not None or bool(self._watched)
         authorizer = self._node.access.authorizer
         is_restricted = authorizer.enabled and authorizer.restricts(self._call.caller)
         denied: set[int] = set()
@@ -319,11 +309,7 @@ class _Fetch:
         final = final or self._reader.has_remote_records
         if self._reader.awaits_remote and (self._wait_ms <= 0 or self._min_bytes <= 0):
             self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
-        self._is_reading = False
-        if session is None:
-            return topics, size, final or not topics
-        # A closed session has no partitions either.
-        return topics, size, final or not len(session) or session.epoch != self._epoch
+        return topics, size, final or (self._session is None and not topics)
 
     def _may_read(self, topic: str) -> bool:
         access, caller = self._node.access, self._call.caller
@@ -350,7 +336,6 @@ class _Fetch:
 
     def _answer(self, results: list[FetchTopicResult]) -> Steps[None]:
         call = self._call
-        self._is_finished = True
         session = self._session
         if session is not None:
             if session.epoch != self._epoch:

@@ -24,7 +24,8 @@ class SimTimer:
         self.cancelled = False
 
     def cancel(self) -> None:
-        self.cancelled = True
+        # Like asyncio, release what the callback refers to.
+        self.cancelled, self.callback, self.args = True, lambda: None, ()
 
     def fire(self) -> None:
         # An earlier callback of the same iteration may have cancelled it.
