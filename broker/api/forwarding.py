@@ -9,8 +9,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol
 
+from broker.api.waits import result_of
 from broker.net import forwarded
-from broker.net.call import Call, Steps
+from broker.net.call import Call, Steps, stepwise
 from wire import codec
 from wire.admin import private_api
 from wire.apis import APIS
@@ -27,7 +28,8 @@ class Relay(Protocol):
         ...
 
 
-def forward(relay: Relay, call: Call, request: Any) -> None:
+@stepwise
+def forward(relay: Relay, call: Call, request: Any) -> Steps[None]:
     """Forward a request to the controller, or close the connection if there is none."""
     client_id = forwarded.pack(call.caller, call.client_id)
     if APIS[call.api_key].is_private:
@@ -36,19 +38,10 @@ def forward(relay: Relay, call: Call, request: Any) -> None:
         encode = partial(
             codec.encode_request, call.api_key, call.version, call.correlation_id, client_id, request
         )
-
-    def answered(answer: bytes | None) -> None:
-        if call.abandoned:
-            return
-        if answer is None:
-            call.disconnect("the cluster has no leader at the moment")
-        else:
-            call.answer_raw([answer])
-
-    def forward_large() -> Steps[None]:
-        relay.ask((yield from call.in_worker(encode)), answered)
-
-    if call.size_bytes > INLINE_REQUEST_BYTES:
-        call.run(forward_large())
+    frame = (yield from call.in_worker(encode)) if call.size_bytes > INLINE_REQUEST_BYTES else encode()
+    # The connection's next request waits too. It would take another tunnel, and could overtake this one.
+    answer = yield from result_of(partial(relay.ask, frame))
+    if answer is None:
+        call.disconnect("the cluster has no leader at the moment")
     else:
-        relay.ask(encode(), answered)
+        call.answer_raw([answer])

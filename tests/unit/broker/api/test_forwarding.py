@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from unittest.mock import patch
 
 import pytest
 
@@ -12,7 +13,7 @@ from broker.api.table import HANDLERS, PERMISSIONS
 from broker.config.broker_config import BrokerConfig
 from broker.net.forwarding_client import LeaderRelay
 from broker.security.access import AccessControl
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_ranges import Relay, SimRanges
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
@@ -197,3 +198,23 @@ def test_request_for_the_controller_closes_the_connection_so_the_client_tries_an
     client = client_of_another()
     client.send(ApiKey.METADATA, 9, topics=None)
     assert client.closed
+
+
+def test_forwarded_requests_of_a_connection_take_effect_in_order():
+    """Each has its own tunnel, so a later one could reach the controller first."""
+    cluster = SimRanges(1)
+    cluster.create_topic("t", 1)
+    controller = cluster.controller()
+    client = cluster.client((controller.node_id + 1) % 3)
+    delays_ms = [20, 1]
+
+    def ask(relay, frame, done):
+        cluster.scheduler.call_later(delays_ms.pop(0), relay._ask, frame, done)
+
+    with patch.object(Relay, "ask", ask):
+        for value in ("1000000", "2000000"):
+            configs = [{"name": "retention.ms", "value": value}]
+            resources = [{"resource_type": 2, "resource_name": "t", "configs": configs}]
+            last = client.send(ApiKey.ALTER_CONFIGS, 2, resources=resources)
+        client.wait(last)
+    assert controller.topics.get("t").config == {"retention.ms": "2000000"}
