@@ -45,7 +45,9 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
                 return await operation(AdminClient(transport, split_servers(bootstrap_server)), **options)
 
         try:
-            exit_code = asyncio.run(main())
+            # `asyncio.run` turns Ctrl-C into a cancellation, which a command that reads the terminal never sees.
+            with asyncio.Runner() as runner:
+                exit_code = runner.get_loop().run_until_complete(main())
         except KafkaError as error:
             name = error.code.name.upper()
             raise click.ClickException(f"{error.message} ({name})" if error.message else name) from error

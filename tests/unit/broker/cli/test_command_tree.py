@@ -1,6 +1,7 @@
 """What all commands share: `--json`, confirmation, exit codes and shell completion."""
 
 import json
+import signal
 
 import click
 import pytest
@@ -67,6 +68,19 @@ def test_json_output_is_one_document(tmp_path):
 @pytest.mark.parametrize("line", ["layout t", "acl list", "cluster drain 1", "multi-producer describe s"])
 def test_an_unreachable_broker_is_exit_code_3(line):
     assert run(f"{line} -b 127.0.0.1:{free_port()}").exit_code == 3
+
+
+def test_ctrl_c_ends_a_prompt(monkeypatch):
+    def prompt(*_, **__):
+        signal.raise_signal(signal.SIGINT)
+        pytest.fail("the prompt goes on waiting")
+
+    monkeypatch.setattr(click, "confirm", prompt)
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    try:
+        assert "Aborted" in run("group delete g").output
+    finally:
+        signal.signal(signal.SIGINT, before)
 
 
 def test_the_shell_completes_subcommands():
