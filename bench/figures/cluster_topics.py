@@ -10,9 +10,9 @@ from typing import Final
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from bench.report import Cell, Result, Table
+from bench.systems.admin_clients import ClusterClient
 from bench.systems.cluster import SealogCluster
 from bench.systems.usage import usage
-from broker.cli.client import ClusterClient
 from wire.admin.cluster import Range
 from wire.errors import KafkaError
 

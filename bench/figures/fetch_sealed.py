@@ -9,9 +9,9 @@ from typing import Any
 from bench import throughput
 from bench.load import JavaLoad
 from bench.report import Result, Table
+from bench.systems.admin_clients import LayoutClient
 from bench.systems.sealog import SealogProcess
 from bench.systems.usage import drop_cached
-from broker.cli.client import LayoutClient
 from broker.cli.offline.stopped_node import Metadata
 from broker.metadata.records import directory
 from storage.io.disk import File

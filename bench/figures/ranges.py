@@ -7,8 +7,8 @@ from pathlib import Path
 from bench.load import JavaLoad
 from bench.report import Result, Table
 from bench.setting import SEALOG, Samples, Setting
+from bench.systems.admin_clients import LayoutClient
 from bench.workloads.turns import PLAIN, TXN
-from broker.cli.client import LayoutClient
 
 SHORT = "Commits over a topic that is split in 1, 4 and 16 ranges, with and without a slow disk."
 TINY = {"ranges": (1, 2), "turns": 3, "warmup": 1, "rounds": 1}

@@ -11,7 +11,7 @@ from pathlib import Path
 from bench.load import JavaLoad
 from bench.report import Plot, Result, Table, percentile
 from bench.setting import SEALOG, Setting
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from wire.admin.layouts import Response
 
 SHORT = "Latency of a producer during and outside of splits and merges."

@@ -17,13 +17,13 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from bench.load import JavaLoad
 from bench.report import Plot, Result, Table, Target, percentile
 from bench.setting import KAFKA, Samples, Setting, alternate
+from bench.systems.admin_clients import LayoutClient
 from bench.systems.minio import MinioProcess
 from bench.systems.sealog import SealogProcess
 from bench.systems.server_process import ServerProcess
 from bench.systems.spark import MASTER, session
 from bench.systems.usage import usage
 from bench.workloads.turns import COMMIT
-from broker.cli.client import LayoutClient
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import list_topics
 from storage.tiered.urls import open_store

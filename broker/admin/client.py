@@ -29,11 +29,18 @@ VERSIONS: Final[Mapping[int, int]] = {
     ApiKey.DELETE_TOPICS: 5,
     ApiKey.WRITE_TXN_MARKERS: 1,
     ApiKey.INIT_PRODUCER_ID: 4,
+    ApiKey.DESCRIBE_ACLS: 3,
+    ApiKey.CREATE_ACLS: 3,
+    ApiKey.DELETE_ACLS: 3,
     ApiKey.DESCRIBE_CONFIGS: 4,
     ApiKey.DESCRIBE_LOG_DIRS: 4,
     ApiKey.CREATE_PARTITIONS: 3,
     ApiKey.DELETE_GROUPS: 2,
     ApiKey.INCREMENTAL_ALTER_CONFIGS: 1,
+    ApiKey.DESCRIBE_CLIENT_QUOTAS: 1,
+    ApiKey.ALTER_CLIENT_QUOTAS: 1,
+    ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS: 0,
+    ApiKey.ALTER_USER_SCRAM_CREDENTIALS: 0,
     ApiKey.DESCRIBE_CLUSTER: 2,
     ApiKey.CONSUMER_GROUP_DESCRIBE: 0,
 }
@@ -89,7 +96,6 @@ class Metadata:
     """A Metadata response, indexed. `brokers` maps node ids to addresses, `topics` names to Kafka's topic entries."""
 
     def __init__(self, response: Any) -> None:
-        self.controller: int = response.controller_id
         self.brokers: dict[int, str] = {one.node_id: address_of(one) for one in response.brokers}
         self.topics: dict[str, Any] = {one.name: one for one in response.topics}
 
@@ -146,6 +152,12 @@ class AdminClient:
         self._client_id = client_id
         self._retry_s = retry_s
         self._correlation_ids = itertools.count(1)
+        self._has_found_node = False
+        """Until a node has answered or closed a connection, the address is probably wrong, so nothing is retried."""
+
+    def add_bootstrap(self, addresses: Iterable[str]) -> None:
+        """Try these nodes too, after the known ones."""
+        self._bootstrap = list(dict.fromkeys([*self._bootstrap, *addresses]))
 
     async def request(
         self, address: str | None, api: ApiKey, *, timeout_s: float = REQUEST_TIMEOUT_S, **fields: Any
@@ -175,6 +187,12 @@ class AdminClient:
         check(response.error_code, response.message)
         return response
 
+    async def ask_controller(self, api: ApiKey, request: private_api.Request) -> Any:
+        """Send a request of sealog's own APIs that any node forwards to the controller. It must be safe to repeat."""
+        return await self.retrying(
+            lambda: self.private_request(None, api, request, timeout_s=CHANGE_TIMEOUT_S)
+        )
+
     async def _exchange(self, address: str | None, frame: bytes, timeout_s: float) -> bytes:
         failures = []
         for target in [address] if address is not None else list(self._bootstrap):
@@ -184,7 +202,10 @@ class AdminClient:
             except OSError as error:
                 reason = f"no response within {timeout_s:g} s" if type(error) is TimeoutError else error
                 failures.append(f"{target}: {reason}")
+                if isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError):
+                    self._has_found_node = True
             else:
+                self._has_found_node = True
                 if address is None:
                     self._bootstrap.sort(key=lambda one: one != target)
                 return response
@@ -198,9 +219,10 @@ class AdminClient:
             try:
                 return await operation()
             except (Unavailable, KafkaError) as error:
-                if loop.time() >= deadline or (
-                    isinstance(error, KafkaError) and error.code not in _STALE_ROUTE
-                ):
+                may_pass = (
+                    error.code in _STALE_ROUTE if isinstance(error, KafkaError) else self._has_found_node
+                )
+                if not may_pass or loop.time() >= deadline:
                     raise
             await asyncio.sleep(RETRY_PAUSE_S)
 

@@ -9,7 +9,7 @@ from uuid import UUID
 from msgspec import Struct
 from msgspec.structs import replace
 
-from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient
+from broker.admin.client import AdminClient
 from wire.admin import restore as messages
 from wire.apis import ApiKey
 from wire.errors import KafkaError
@@ -101,11 +101,7 @@ class Restorer:
         )
 
     async def _ask(self, request: messages.Request) -> messages.Response:
-        response: messages.Response = await self._client.retrying(
-            lambda: self._client.private_request(
-                None, ApiKey.SEALOG_RESTORE, request, timeout_s=CHANGE_TIMEOUT_S
-            )
-        )
+        response: messages.Response = await self._client.ask_controller(ApiKey.SEALOG_RESTORE, request)
         return response
 
 

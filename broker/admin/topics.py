@@ -250,7 +250,5 @@ async def add_partitions(client: AdminClient, topic: str, total: int) -> None:
 
 async def layout(client: AdminClient, request: layouts.Request) -> layouts.Response:
     """Describe or change a topic's ranges and segments (SealogLayout). Each of these is safe to repeat."""
-    response: layouts.Response = await client.retrying(
-        lambda: client.private_request(None, ApiKey.SEALOG_LAYOUT, request, timeout_s=CHANGE_TIMEOUT_S)
-    )
+    response: layouts.Response = await client.ask_controller(ApiKey.SEALOG_LAYOUT, request)
     return response

@@ -8,7 +8,7 @@ from typing import Final
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, ask_coordinators, check
+from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient, ask_coordinators, check
 from broker.admin.offsets import list_offsets, partitions_of
 from broker.admin.records import partition_state
 from wire.admin import multi_producer
@@ -143,7 +143,11 @@ async def abort_transaction(
     if found is None:
         which = "no open transaction" if sequence is None else "finished that transaction already"
         raise KafkaError(ErrorCode.invalid_txn_state, f"transactional id {transactional_id!r} has {which}")
-    if found.member_of is not None or not await _abort_at_a_partition(client, found):
+    if (member := found.member_of) is not None:
+        await ask_sink(
+            client, multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
+        )
+    elif not await _abort_at_a_partition(client, found):
         await _abort_at_the_coordinator(client, found)
     outcomes = (await list_transactions(client, query)).finished
     if any((one.started_ms, one.abort_cause) == (found.started_ms, None) for one in outcomes):
@@ -180,13 +184,22 @@ async def _abort_at_a_partition(client: AdminClient, found: OpenTransaction) -> 
     return False
 
 
+async def ask_sink(client: AdminClient, request: multi_producer.Request) -> multi_producer.Response:
+    """Send a request about a multi-producer transaction to its sink's coordinator. Each is safe to repeat."""
+
+    async def attempt() -> multi_producer.Response:
+        coordinator = await client.coordinator(request.sink, transactional=True)
+        response: multi_producer.Response = await client.private_request(
+            coordinator, ApiKey.SEALOG_MULTI_PRODUCER, request, timeout_s=CHANGE_TIMEOUT_S
+        )
+        return response
+
+    return await client.retrying(attempt)
+
+
 async def _abort_at_the_coordinator(client: AdminClient, found: OpenTransaction) -> None:
-    name, member = found.transactional_id, found.member_of
+    name = found.transactional_id
     coordinator = await client.retrying(partial(client.coordinator, name, transactional=True))
-    if member is not None:
-        request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
-        await client.private_request(coordinator, ApiKey.SEALOG_MULTI_PRODUCER, request)
-        return
     still_open = await list_transactions(client, DescribeTransactions(transactional_id=name))
     if any(one.sequence == found.sequence for one in still_open.open):
         # This is how Kafka's `forceTerminateTransaction` does it.

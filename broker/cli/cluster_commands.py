@@ -2,31 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
-
 import click
 
 from broker.admin.client import AdminClient
 from broker.admin.overview import describe_cluster
-from broker.cli.admin.common import (
-    EXIT_REFUSED,
-    admin_command,
-    confirm,
-    json_option,
-    print_json,
-    printable,
-    yes_option,
-)
-from broker.cli.client import ClusterClient
-from broker.cli.cluster_progress import Stage, coming_in, follow, going_out
+from broker.cli.admin.common import EXIT_REFUSED, confirm, json_option, print_json, printable, yes_option
+from broker.cli.cluster_progress import coming_in, follow, going_out
 from broker.cli.cluster_render import draw
-from broker.cli.connect import ask, server_option
-from wire.admin.cluster import Response, Status
+from broker.cli.connect import admin_command
+from wire.admin.cluster import Add, Drain, Remove, Request, Response, Status
 from wire.apis import ApiKey
 
-RETRY_S = 10.0
-"""How long closed connections are retried. This is enough for an election."""
 node_argument = click.argument("node", type=click.IntRange(min=0))
 wait_option = click.option(
     "--wait/--no-wait", default=True, show_default=True, help="Wait for completion and print the progress."
@@ -55,9 +41,7 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
     Every node is asked for its own view, so this also works while the cluster has no controller.
     """
     if show_plan:
-        plan = (
-            await client.retrying(lambda: client.private_request(None, ApiKey.SEALOG_CLUSTER, Status()))
-        ).plan
+        plan = (await client.ask_controller(ApiKey.SEALOG_CLUSTER, Status())).plan
         if as_json:
             print_json(plan)
         else:
@@ -72,7 +56,6 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
 
 
 @cluster.command()
-@server_option
 @node_argument
 @click.option("--peer", metavar="HOST:PORT", required=True, help="The address of the node's peer listener.")
 @click.option("--rack", default="", help="The node's rack.")
@@ -80,8 +63,9 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
 @timeout_option
 @dry_run_option
 @json_option
-def add(
-    bootstrap_server: str,
+@admin_command
+async def add(
+    client: AdminClient,
     node: int,
     peer: str,
     rack: str,
@@ -94,30 +78,25 @@ def add(
 
     The node first replicates the metadata as a learner, and becomes a voter when it has caught up.
     """
-    _change(
-        bootstrap_server,
-        lambda client: client.add(node, peer, rack, dry_run=dry_run),
-        f"node {node} may start",
-        as_json,
-    )
+    request = Add(node=node, peer=peer, rack=rack, dry_run=dry_run)
+    await _change(client, request, f"node {node} may start", as_json)
     if wait and not dry_run:
-        _follow(bootstrap_server, coming_in, node, timeout_s, as_json)
+        await follow(client, coming_in, node, timeout_s, as_json)
 
 
 @cluster.command()
-@server_option
 @node_argument
 @click.option("--undo", is_flag=True, help="Let the node lead and take replicas again.")
 @dry_run_option
 @json_option
-def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool, as_json: bool) -> None:
+@admin_command
+async def drain(client: AdminClient, node: int, undo: bool, dry_run: bool, as_json: bool) -> None:
     """Move leaderships off NODE, and the replicas that another node can take. Use this before a long downtime."""
     said = f"node {node} is no longer drained" if undo else f"node {node} is being drained"
-    _change(bootstrap_server, lambda client: client.drain(node, undo=undo, dry_run=dry_run), said, as_json)
+    await _change(client, Drain(node=node, undo=undo, dry_run=dry_run), said, as_json)
 
 
 @cluster.command()
-@server_option
 @node_argument
 @click.option("--cancel", is_flag=True, help="Keep a node whose removal has not finished.")
 @wait_option
@@ -125,8 +104,9 @@ def drain(bootstrap_server: str, node: int, undo: bool, dry_run: bool, as_json: 
 @dry_run_option
 @yes_option
 @json_option
-def remove(
-    bootstrap_server: str,
+@admin_command
+async def remove(
+    client: AdminClient,
     node: int,
     cancel: bool,
     wait: bool,
@@ -140,25 +120,16 @@ def remove(
     The node's process exits when it learns of the removal. To reuse the machine, add it under a new node id with an
     empty data directory.
     """
+    request = Remove(node=node, cancel=cancel, dry_run=dry_run)
     if cancel:
-        _change(
-            bootstrap_server,
-            lambda client: client.remove(node, cancel=True, dry_run=dry_run),
-            f"node {node} stays in the cluster",
-            as_json,
-        )
+        await _change(client, request, f"node {node} stays in the cluster", as_json)
         return
     confirm(
         f"Remove node {node} permanently? Its id and data directory cannot be used again.", yes or dry_run
     )
-    _change(
-        bootstrap_server,
-        lambda client: client.remove(node, dry_run=dry_run),
-        f"node {node} is leaving",
-        as_json,
-    )
+    await _change(client, request, f"node {node} is leaving", as_json)
     if wait and not dry_run:
-        _follow(bootstrap_server, going_out, node, timeout_s, as_json)
+        await follow(client, going_out, node, timeout_s, as_json)
 
 
 @cluster.command("recover-unsafe")
@@ -186,18 +157,8 @@ def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool,
     recover(data, as_json=as_json, accept_data_loss=accept_data_loss, replace_lost=replace_lost_ranges)
 
 
-def _follow(
-    server: str, stage: Callable[[int, Response], Stage], node: int, timeout_s: float, as_json: bool
-) -> None:
-    """With `--json`, progress goes to standard error, so that standard output stays one document."""
-    if not follow(server, stage, node, partial(click.echo, err=as_json), timeout_s=timeout_s):
-        raise click.ClickException(
-            f"not done after {timeout_s:g} s; the change continues, see `sealog cluster status`"
-        )
-
-
-def _change(server: str, call: Callable[[ClusterClient], Response], said: str, as_json: bool) -> None:
-    response = ask(ClusterClient, server, call, retry_s=RETRY_S)
+async def _change(client: AdminClient, request: Request, said: str, as_json: bool) -> None:
+    response: Response = await client.ask_controller(ApiKey.SEALOG_CLUSTER, request)
     if as_json:
         print_json({"changed": response.changed, "plan": response.plan})
         return

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import NamedTuple
 
-from broker.cli.client import ClusterClient
-from broker.cli.connect import client_security, split_servers
+import click
+
+from broker.admin.client import AdminClient, Unavailable
+from broker.cli.admin.common import counted
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeState
-from wire.admin.cluster import Response
-from wire.client import AuthenticationError
+from wire.admin.cluster import Response, Status
+from wire.apis import ApiKey
 from wire.errors import KafkaError
 
 POLL_S = 0.5
@@ -31,7 +35,9 @@ def coming_in(node: int, seen: Response) -> Stage:
         if node in one.replicas:
             # It becomes a voter before it is recorded as UP, and no other node can join until then.
             is_done = record.state != NodeState.JOINING
-            return Stage(f"node {node} has joined: the cluster has {_count(len(one.replicas))}", is_done)
+            return Stage(
+                f"node {node} has joined: the cluster has {counted(len(one.replicas), 'node')}", is_done
+            )
         if node in one.learners:
             return Stage(f"node {node} is catching up, {one.lag.get(node, 0):,} entries are left")
     return Stage(
@@ -45,7 +51,8 @@ def going_out(node: int, seen: Response) -> Stage:
     if all(one.id != node for one in seen.nodes):
         left = max((len(one.replicas) for one in seen.ranges), default=0)
         return Stage(
-            f"node {node} is removed: the cluster has {_count(left)}. Its process exits by itself", True
+            f"node {node} is removed: the cluster has {counted(left, 'node')}. Its process exits by itself",
+            True,
         )
     of_ranges = any(one.name == METADATA for one in seen.ranges)
     held = sum(node in (*one.replicas, *one.learners) for one in seen.ranges if one.name != METADATA)
@@ -57,41 +64,28 @@ def going_out(node: int, seen: Response) -> Stage:
     return Stage(f"node {node} is being removed")
 
 
-def _count(nodes: int) -> str:
-    return f"{nodes} node{'' if nodes == 1 else 's'}"
+async def follow(
+    client: AdminClient, stage: Callable[[int, Response], Stage], node: int, timeout_s: float, as_json: bool
+) -> None:
+    """Poll any reachable node and print each new stage. The command fails if the last is not reached in time.
 
-
-def follow(
-    server: str,
-    stage: Callable[[int, Response], Stage],
-    node: int,
-    say: Callable[[str], None],
-    *,
-    timeout_s: float,
-) -> bool:
-    """Poll any reachable node and print each new stage. Returns False if the last is not reached in time."""
+    With `as_json`, progress goes to standard error, so that standard output stays one document.
+    """
     ends = time.monotonic() + timeout_s
-    servers = given = split_servers(server)
     told = ""
     while time.monotonic() < ends:
-        answers = (status_of(one, timeout_s=5.0) for one in servers)
-        seen = next((answer for answer in answers if answer is not None), None)
-        if seen is not None and seen.controller >= 0:
-            servers = [*given, *(one.address for one in seen.nodes if one.address not in ("", *given))]
+        with suppress(Unavailable, KafkaError):
+            seen: Response = await client.private_request(
+                None, ApiKey.SEALOG_CLUSTER, Status(), timeout_s=5.0
+            )
+            client.add_bootstrap(one.address for one in seen.nodes if one.address)
             now = stage(node, seen)
             if now.said != told:
                 told = now.said
-                say(f"  {told}")
+                click.echo(f"  {told}", err=as_json)
             if now.is_done:
-                return True
-        time.sleep(POLL_S)
-    return False
-
-
-def status_of(server: str, *, timeout_s: float) -> Response | None:
-    """Return the status as `server` sees it, or None if the request fails."""
-    try:
-        with ClusterClient(server, security=client_security(), timeout_s=timeout_s) as client:
-            return client.status()
-    except (OSError, ValueError, KafkaError, AuthenticationError):
-        return None
+                return
+        await asyncio.sleep(POLL_S)
+    raise click.ClickException(
+        f"not done after {timeout_s:g} s; the change continues, see `sealog cluster status`"
+    )

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from itertools import groupby
 
 from broker.admin.overview import NodeOverview, Overview
+from broker.cli.admin.common import counted
 from wire.admin.cluster import Range
 
 LEADER, FOLLOWER, OUT_OF_SYNC, LEARNER, NO_REPLICA = "●", "○", "◐", "◌", " "
@@ -21,7 +22,7 @@ def draw(cluster: Overview, *, every_range: bool = False) -> list[str]:
     )
     headline = (
         f"cluster {cluster.cluster_id or '(not formed yet)'} is {cluster.health}: "
-        f"{_count(len(cluster.nodes), 'node')}, {_count(len(cluster.ranges), 'range')}, {controller}"
+        f"{counted(len(cluster.nodes), 'node')}, {counted(len(cluster.ranges), 'range')}, {controller}"
     )
     return [headline, "", *_nodes(cluster), *_ranges(cluster, every_range), *_problems(cluster)]
 
@@ -110,7 +111,3 @@ def _table(rows: Sequence[Sequence[str]], right: Collection[int]) -> list[str]:
         ]
         lines.append("  ".join(cells).rstrip())
     return lines
-
-
-def _count(number: int, word: str) -> str:
-    return f"{number} {word}" if number == 1 else f"{number} {word}s"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
+from broker.cli.admin.common import counted
 from wire.admin.layouts import Response, Segment
 
 SEALED, ACTIVE, FULL = "░", "█", "▒"
@@ -22,8 +23,8 @@ def draw(topic: str, response: Response, width: int = 100) -> list[str]:
     continued = {parent for segment in segments for parent in segment.parents}
     bar = max(MIN_BAR, min(MAX_BAR, width - 56))
     head = (
-        f"{topic}: {_count(partitions, 'partition')} in {_count(len(response.ranges), 'range')}, "
-        f"{_count(len(segments), 'segment')}"
+        f"{topic}: {counted(partitions, 'partition')} in {counted(len(response.ranges), 'range')}, "
+        f"{counted(len(segments), 'segment')}"
     )
     title = f"{'segment':>8}  {_scale(partitions, bar)}  {'state':<7} {'size':>9} {'records':>10} {'open':>5}  since"
     lines = [head, "", title]
@@ -66,10 +67,6 @@ def _size(size_bytes: int) -> str:
             return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
         size /= 1024
     raise AssertionError
-
-
-def _count(number: int, word: str) -> str:
-    return f"{number} {word}" if number == 1 else f"{number} {word}s"
 
 
 def plan(response: Response) -> Sequence[str]:

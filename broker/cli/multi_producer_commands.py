@@ -6,17 +6,11 @@ from datetime import UTC, datetime
 
 import click
 
-from broker.cli.admin.common import (
-    confirm,
-    json_option,
-    print_json,
-    printable,
-    report,
-    yes_option,
-)
-from broker.cli.client import MultiProducerClient
-from broker.cli.connect import ask, server_option
-from wire.admin.multi_producer import Member, Response
+from broker.admin.client import AdminClient
+from broker.admin.transactions import ask_sink
+from broker.cli.admin.common import confirm, json_option, print_json, printable, report, yes_option
+from broker.cli.connect import admin_command
+from wire.admin.multi_producer import Abort, Commit, Describe, Member, Response
 
 
 @click.group("multi-producer")
@@ -25,12 +19,12 @@ def multi_producer() -> None:
 
 
 @multi_producer.command()
-@server_option
 @click.argument("sink")
 @json_option
-def describe(bootstrap_server: str, sink: str, as_json: bool) -> None:
+@admin_command
+async def describe(client: AdminClient, sink: str, as_json: bool) -> None:
     """Show the last committed batch of SINK and its undecided batches."""
-    response = ask(MultiProducerClient, bootstrap_server, lambda client: client.describe(sink))
+    response = await ask_sink(client, Describe(sink=sink))
     if as_json:
         print_json(
             {
@@ -56,7 +50,6 @@ def describe(bootstrap_server: str, sink: str, as_json: bool) -> None:
 
 
 @multi_producer.command()
-@server_option
 @click.argument("sink")
 @click.argument("batch", type=int)
 @click.argument("attempt")
@@ -69,8 +62,9 @@ def describe(bootstrap_server: str, sink: str, as_json: bool) -> None:
 )
 @yes_option
 @json_option
-def commit(
-    bootstrap_server: str,
+@admin_command
+async def commit(
+    client: AdminClient,
     sink: str,
     batch: int,
     attempt: str,
@@ -79,25 +73,23 @@ def commit(
     as_json: bool,
 ) -> None:
     """Commit BATCH of SINK with the given members."""
-    winners = [_member(text) for text in members]
+    winners = tuple(map(_member, members))
     confirm(f"Commit batch {batch} of sink {sink} with {len(winners)} member(s), and abort all others?", yes)
-    response = ask(
-        MultiProducerClient, bootstrap_server, lambda client: client.commit(sink, batch, attempt, winners)
-    )
+    response = await ask_sink(client, Commit(sink=sink, batch=batch, attempt=attempt, members=winners))
     report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "committed"))
 
 
 @multi_producer.command()
-@server_option
 @click.argument("sink")
 @click.argument("batch", type=int)
 @click.argument("attempt")
 @yes_option
 @json_option
-def abort(bootstrap_server: str, sink: str, batch: int, attempt: str, yes: bool, as_json: bool) -> None:
+@admin_command
+async def abort(client: AdminClient, sink: str, batch: int, attempt: str, yes: bool, as_json: bool) -> None:
     """Discard ATTEMPT at BATCH of SINK."""
     confirm(f"Discard the records of attempt {attempt} at batch {batch} of sink {sink}?", yes)
-    response = ask(MultiProducerClient, bootstrap_server, lambda client: client.abort(sink, batch, attempt))
+    response = await ask_sink(client, Abort(sink=sink, batch=batch, attempt=attempt))
     report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "discarded"))
 
 

@@ -37,7 +37,6 @@ EDGE = {
     "broker/app/peer_network.py",
     "broker/net/forwarding_client.py",
     "broker/cli/connect.py",
-    "broker/cli/client.py",
     "broker/testing/ports.py",
     "broker/app/event_loop.py",
     "broker/app/serve.py",

@@ -101,12 +101,10 @@ class Response(Answer, frozen=True, kw_only=True):
     """The response to every SEALOG_CLUSTER request.
 
     Attributes:
-        redirect: With the error NOT_CONTROLLER, the address of the node that accepts changes.
         plan: Human-readable descriptions of the next moves.
         changed: Whether the request changed anything.
     """
 
-    redirect: str = ""
     cluster_id: str = ""
     node_id: int = -1
     controller: int = -1

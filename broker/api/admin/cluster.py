@@ -11,7 +11,7 @@ from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.controller.controller import Controller
 from broker.health.probe import default_records, describe_nodes, describe_range
 from broker.metadata import node_registry
-from broker.metadata.cluster_view import NO_NODE, RangeStatus, on_listener
+from broker.metadata.cluster_view import RangeStatus, on_listener
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import Policy
 from broker.metadata.placement_forecast import forecast
@@ -30,9 +30,6 @@ def handle(node: Controller, call: Call, request: messages.Request) -> None:
     if not view.has_peers:
         why = f"this is a single broker; restart it with --peers {view.node_id}@HOST:PORT to let other nodes join"
         _refuse(call, KafkaError(ErrorCode.invalid_request, why))
-        return
-    if view.controller() != view.node_id:
-        _redirect(call, view)
         return
     try:
         _change(node, call, view, request)
@@ -128,21 +125,6 @@ def _status(node: Controller, view: RangesView, call: Call) -> messages.Response
         nodes=tuple(describe_nodes(view, registry)),
         ranges=tuple(describe_range(one) for one in ranges),
         plan=_plan(node, ranges, nodes),
-    )
-
-
-def _redirect(call: Call, view: RangesView) -> None:
-    there: Sequence[str] = [
-        join_address(one.host, one.port)
-        for one in on_listener(view.brokers(), call.caller.listener)
-        if one.id == view.controller() != NO_NODE
-    ]
-    call.answer_private(
-        messages.Response(
-            error=int(ErrorCode.not_controller),
-            message="another node is the controller" if there else "the cluster has no controller",
-            redirect=there[0] if there else "",
-        ),
     )
 
 

@@ -1,13 +1,10 @@
-"""What the admin commands share: connection options, exit codes, confirmation and output."""
+"""What the admin commands share: exit codes, confirmation and output."""
 
 from __future__ import annotations
 
-import asyncio
-import functools
 import sys
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import closing
-from typing import Any, Final
+from collections.abc import Iterable, Sequence
+from typing import Final
 
 import click
 import msgspec
@@ -15,50 +12,11 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from broker.admin.client import AdminClient, Unavailable
-from broker.admin.tcp import TcpTransport
-from broker.cli.connect import Unreachable, client_security, server_option, split_servers
-from broker.cli.diagnosis import connection_hint
-from wire.client import AuthenticationError
-from wire.errors import KafkaError
-
 EXIT_REFUSED: Final = 1
 """The cluster refused, or the command found what it looks for: a problem, or a blocked partition."""
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
-
-
-def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[..., None]:
-    """Turn `async def operation(client, **options)` into a Click callback with the connection options.
-
-    The operation may return an exit code.
-    """
-
-    @server_option
-    @functools.wraps(operation)
-    def run(bootstrap_server: str, **options: Any) -> None:
-        security = client_security()
-
-        async def main() -> int | None:
-            with closing(TcpTransport(security)) as transport:
-                return await operation(AdminClient(transport, split_servers(bootstrap_server)), **options)
-
-        try:
-            # `asyncio.run` turns Ctrl-C into a cancellation, which a command that reads the terminal never sees.
-            with asyncio.Runner() as runner:
-                exit_code = runner.get_loop().run_until_complete(main())
-        except KafkaError as error:
-            name = error.code.name.upper()
-            raise click.ClickException(f"{error.message} ({name})" if error.message else name) from error
-        except AuthenticationError as error:
-            raise click.ClickException(str(error)) from error
-        except Unavailable as error:
-            hint = connection_hint(split_servers(bootstrap_server), security)
-            raise Unreachable(f"cannot reach the cluster: {error}{hint}") from error
-        click.get_current_context().exit(exit_code or 0)
-
-    return run
 
 
 def confirm(question: str, yes: bool) -> None:
@@ -111,6 +69,11 @@ def print_rows(
         print_json([dict(zip(names, row, strict=True)) for row in rows])
     else:
         print_table(columns, rows, empty=empty)
+
+
+def counted(number: int, noun: str) -> str:
+    """A number with its noun, such as "1 node" or "3 nodes"."""
+    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def duration(milliseconds: int) -> str:

@@ -11,15 +11,8 @@ import click
 from broker.admin import groups
 from broker.admin.client import AdminClient
 from broker.admin.offsets import EARLIEST, LATEST, list_offsets, partitions_of
-from broker.cli.admin.common import (
-    admin_command,
-    confirm,
-    json_option,
-    print_json,
-    print_table,
-    report,
-    yes_option,
-)
+from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
+from broker.cli.connect import admin_command
 
 
 @click.group()

@@ -14,7 +14,6 @@ from broker.admin.client import AdminClient
 from broker.admin.restore import Progress, Restorer, TopicRestore
 from broker.cli.admin.common import (
     EXIT_REFUSED,
-    admin_command,
     confirm,
     json_option,
     print_json,
@@ -23,6 +22,7 @@ from broker.cli.admin.common import (
     yes_option,
 )
 from broker.cli.admin.topic import parse_settings
+from broker.cli.connect import admin_command
 from wire.admin.restore import StoredTopic
 
 _EXPLANATIONS: Final = {

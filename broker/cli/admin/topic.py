@@ -18,15 +18,8 @@ import msgspec
 from broker.admin import records, topics
 from broker.admin.client import AdminClient
 from broker.admin.offsets import list_offsets, partitions_of
-from broker.cli.admin.common import (
-    admin_command,
-    confirm,
-    json_option,
-    print_json,
-    print_table,
-    report,
-    yes_option,
-)
+from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
+from broker.cli.connect import admin_command
 from wire.admin import layouts
 from wire.records.encoding import Record
 from wire.records.partitioner import partition_for_key

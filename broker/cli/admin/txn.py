@@ -11,7 +11,6 @@ from broker.admin import transactions
 from broker.admin.client import AdminClient
 from broker.cli.admin.common import (
     EXIT_REFUSED,
-    admin_command,
     confirm,
     duration,
     json_option,
@@ -21,6 +20,7 @@ from broker.cli.admin.common import (
     report,
     yes_option,
 )
+from broker.cli.connect import admin_command
 from wire.admin.inspection import DescribeTransactions, OpenTransaction
 
 SHOWN_OUTCOMES = 10

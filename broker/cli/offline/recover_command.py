@@ -11,9 +11,7 @@ from typing import Final
 
 import click
 
-from broker.cli.admin.common import (
-    print_json,
-)
+from broker.cli.admin.common import print_json
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery, name_of
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.raft_log import CorruptRaftLog

@@ -7,13 +7,9 @@ from typing import Any, Final
 
 import click
 
-from broker.cli.admin.common import (
-    confirm,
-    json_option,
-    print_rows,
-    yes_option,
-)
-from broker.cli.connect import server_option
+from broker.admin.client import AdminClient
+from broker.cli.admin.common import confirm, json_option, print_rows, yes_option
+from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, Operation, PatternType, Permission, ResourceType
 from wire.apis import ApiKey
@@ -59,14 +55,14 @@ def acl() -> None:
 
 
 @acl.command("list")
-@server_option
 @click.option("--principal", help="Only the ACLs of this principal.")
 @click.option("--topic", help="Only the ACLs that apply to this topic, prefixes and wildcards included.")
 @json_option
-def list_acls(bootstrap_server: str, principal: str | None, topic: str | None, as_json: bool) -> None:
+@admin_command
+async def list_acls(client: AdminClient, principal: str | None, topic: str | None, as_json: bool) -> None:
     """List ACLs."""
-    response = request(
-        bootstrap_server,
+    response = await request(
+        client,
         ApiKey.DESCRIBE_ACLS,
         resource_type_filter=ResourceType.ANY if topic is None else ResourceType.TOPIC,
         resource_name_filter=topic,
@@ -79,10 +75,10 @@ def list_acls(bootstrap_server: str, principal: str | None, topic: str | None, a
 
 
 @acl.command()
-@server_option
 @_rule_options
 @json_option
-def add(bootstrap_server: str, as_json: bool, **options: Any) -> None:
+@admin_command
+async def add(client: AdminClient, as_json: bool, **options: Any) -> None:
     """Add an ACL for each operation on each resource."""
     acls = _acls(**options)
     creations = [
@@ -97,16 +93,16 @@ def add(bootstrap_server: str, as_json: bool, **options: Any) -> None:
         }
         for one in acls
     ]
-    check(request(bootstrap_server, ApiKey.CREATE_ACLS, creations=creations).results)
+    check((await request(client, ApiKey.CREATE_ACLS, creations=creations)).results)
     _print(acls, as_json)
 
 
 @acl.command()
-@server_option
 @_rule_options
 @yes_option
 @json_option
-def remove(bootstrap_server: str, yes: bool, as_json: bool, **options: Any) -> None:
+@admin_command
+async def remove(client: AdminClient, yes: bool, as_json: bool, **options: Any) -> None:
     """Remove exactly the ACLs that `add` creates with the same options."""
     acls = _acls(**options)
     confirm(f"Remove {len(acls)} ACL(s) of {acls[0].principal}?", yes)
@@ -122,7 +118,7 @@ def remove(bootstrap_server: str, yes: bool, as_json: bool, **options: Any) -> N
         }
         for one in acls
     ]
-    results = request(bootstrap_server, ApiKey.DELETE_ACLS, filters=filters).filter_results
+    results = (await request(client, ApiKey.DELETE_ACLS, filters=filters)).filter_results
     check(results)
     removed = [_acl(one, one) for result in results for one in result.matching_acls]
     if not removed:

@@ -12,10 +12,7 @@ from pathlib import Path
 
 import click
 
-from broker.cli.admin.common import (
-    json_option,
-    print_json,
-)
+from broker.cli.admin.common import json_option, print_json
 from broker.cli.security.users import initial_user_line
 from broker.config.listeners import is_wildcard, join_address, split_address
 from broker.security.certificates import CERTIFICATE_DAYS, CertificateAuthority

@@ -2,18 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any, Final
 
 import click
 
-from broker.cli.admin.common import (
-    confirm,
-    json_option,
-    print_rows,
-    report,
-    yes_option,
-)
-from broker.cli.connect import Command, server_option
+from broker.admin.client import AdminClient
+from broker.cli.admin.common import confirm, json_option, print_rows, report, yes_option
+from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from broker.security.quotas import QuotaKind
 from wire.apis import ApiKey
@@ -21,7 +17,7 @@ from wire.apis import ApiKey
 DEFAULT: Final = "<default>"
 
 
-def _entity_options(command: Command) -> Command:
+def _entity_options(command: Callable[..., None]) -> Callable[..., None]:
     for option in (
         click.option(
             "--default-client-id", is_flag=True, help="Each client id that has no quota of its own."
@@ -40,12 +36,12 @@ def quota() -> None:
 
 
 @quota.command("list")
-@server_option
 @json_option
-def list_quotas(bootstrap_server: str, as_json: bool) -> None:
+@admin_command
+async def list_quotas(client: AdminClient, as_json: bool) -> None:
     """List all quotas."""
     rows = []
-    for entry in request(bootstrap_server, ApiKey.DESCRIBE_CLIENT_QUOTAS).entries:
+    for entry in (await request(client, ApiKey.DESCRIBE_CLIENT_QUOTAS)).entries:
         names = {part.entity_type: part.entity_name or DEFAULT for part in entry.entity}
         rows += [
             (
@@ -60,7 +56,6 @@ def list_quotas(bootstrap_server: str, as_json: bool) -> None:
 
 
 @quota.command("set")
-@server_option
 @_entity_options
 @click.option(
     "--producer-byte-rate", type=click.IntRange(min=1), help="Bytes per second that it may produce."
@@ -68,27 +63,28 @@ def list_quotas(bootstrap_server: str, as_json: bool) -> None:
 @click.option("--consumer-byte-rate", type=click.IntRange(min=1), help="Bytes per second that it may fetch.")
 @click.option("--request-percentage", type=float, help="Percent of the node's event loop that it may use.")
 @json_option
-def set_quota(bootstrap_server: str, as_json: bool, **options: Any) -> None:
+@admin_command
+async def set_quota(client: AdminClient, as_json: bool, **options: Any) -> None:
     """Set quotas for a user, a client id, or a user's client id. Its other quotas stay."""
     ops = [
         {"key": kind.value, "value": float(options[kind])} for kind in QuotaKind if options[kind] is not None
     ]
     if not ops:
         raise click.UsageError("give --producer-byte-rate, --consumer-byte-rate or --request-percentage")
-    _alter(bootstrap_server, _entity(options), ops, as_json)
+    await _alter(client, _entity(options), ops, as_json)
 
 
 @quota.command()
-@server_option
 @_entity_options
 @yes_option
 @json_option
-def delete(bootstrap_server: str, yes: bool, as_json: bool, **options: Any) -> None:
+@admin_command
+async def delete(client: AdminClient, yes: bool, as_json: bool, **options: Any) -> None:
     """Delete all quotas of a user, a client id, or a user's client id."""
     entity = _entity(options)
     owner = " and ".join(f"{part['entity_type']} {part['entity_name'] or DEFAULT}" for part in entity)
     confirm(f"Delete all quotas of {owner}?", yes)
-    _alter(bootstrap_server, entity, [{"key": kind.value, "remove": True} for kind in QuotaKind], as_json)
+    await _alter(client, entity, [{"key": kind.value, "remove": True} for kind in QuotaKind], as_json)
 
 
 def _entity(options: dict[str, Any]) -> list[dict[str, Any]]:
@@ -104,6 +100,9 @@ def _entity(options: dict[str, Any]) -> list[dict[str, Any]]:
     return entity
 
 
-def _alter(server: str, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool) -> None:
-    check(request(server, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}]).entries)
+async def _alter(
+    client: AdminClient, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool
+) -> None:
+    response = await request(client, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}])
+    check(response.entries)
     report(as_json, {"updated": entity}, "Updated the quotas.")

@@ -7,21 +7,14 @@ from typing import Any
 
 import click
 
-from broker.cli.client import PrivateClient
-from broker.cli.connect import ask
-from wire.apis import APIS, ApiKey
-from wire.errors import KafkaError
-
-RETRY_S = 5.0
-"""A node closes connections during an election. All of these requests are safe to repeat."""
+from broker.admin.client import AdminClient
+from broker.cli.connect import error_text
+from wire.apis import ApiKey
 
 
-def request(server: str, key: ApiKey, /, **fields: Any) -> Any:
-    """Send the newest version of a request. The command fails on a top-level error."""
-    version = APIS[key].max_version
-    response = ask(
-        PrivateClient, server, lambda one: one.connection.call(key, version, **fields), retry_s=RETRY_S
-    )
+async def request(client: AdminClient, key: ApiKey, /, **fields: Any) -> Any:
+    """Send a request that is safe to repeat. The command fails on a top-level error."""
+    response = await client.retrying(lambda: client.request(None, key, **fields))
     if hasattr(response, "error_code"):
         check([response])
     return response
@@ -29,6 +22,6 @@ def request(server: str, key: ApiKey, /, **fields: Any) -> Any:
 
 def check(results: Iterable[Any]) -> None:
     """Fail the command if any result has an error."""
-    errors = [str(KafkaError(one.error_code, one.error_message or None)) for one in results if one.error_code]
+    errors = [error_text(one.error_code, one.error_message) for one in results if one.error_code]
     if errors:
         raise click.ClickException("; ".join(dict.fromkeys(errors)))

@@ -8,15 +8,9 @@ import sys
 
 import click
 
-from broker.cli.admin.common import (
-    confirm,
-    json_option,
-    print_json,
-    print_rows,
-    report,
-    yes_option,
-)
-from broker.cli.connect import server_option
+from broker.admin.client import AdminClient
+from broker.cli.admin.common import confirm, json_option, print_json, print_rows, report, yes_option
+from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from broker.security.credentials import SALT_BYTES, Credential
 from wire.apis import ApiKey
@@ -40,11 +34,11 @@ def user() -> None:
 
 
 @user.command("list")
-@server_option
 @json_option
-def list_users(bootstrap_server: str, as_json: bool) -> None:
+@admin_command
+async def list_users(client: AdminClient, as_json: bool) -> None:
     """List the users and their credentials."""
-    results = request(bootstrap_server, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=None).results
+    results = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=None)).results
     print_rows(
         as_json,
         ("user", "mechanism", "iterations"),
@@ -58,12 +52,14 @@ def list_users(bootstrap_server: str, as_json: bool) -> None:
 
 
 @user.command("set")
-@server_option
 @click.argument("name")
 @password_option
 @iterations_option
 @json_option
-def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations: int, as_json: bool) -> None:
+@admin_command
+async def set_user(
+    client: AdminClient, name: str, password_stdin: bool, iterations: int, as_json: bool
+) -> None:
     """Create the user NAME, or change its password, for all mechanisms."""
     password = _read_password(password_stdin)
     upsertions = []
@@ -78,7 +74,7 @@ def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations:
                 "salted_password": mechanism.salted_password(password, salt, iterations),
             }
         )
-    check(request(bootstrap_server, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions).results)
+    check((await request(client, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions)).results)
     report(
         as_json,
         {"updated": name},
@@ -87,17 +83,17 @@ def set_user(bootstrap_server: str, name: str, password_stdin: bool, iterations:
 
 
 @user.command()
-@server_option
 @click.argument("name")
 @yes_option
 @json_option
-def delete(bootstrap_server: str, name: str, yes: bool, as_json: bool) -> None:
+@admin_command
+async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> None:
     """Delete the user NAME. Its ACLs stay, and its connections last until they have to authenticate again."""
-    found = request(bootstrap_server, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=[{"name": name}]).results
+    found = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=[{"name": name}])).results
     check(found)
     confirm(f"Delete user {name} and its password?", yes)
     deletions = [{"name": name, "mechanism": info.mechanism} for info in found[0].credential_infos]
-    check(request(bootstrap_server, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, deletions=deletions).results)
+    check((await request(client, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, deletions=deletions)).results)
     report(as_json, {"deleted": name}, f"Deleted {name}.")
 
 

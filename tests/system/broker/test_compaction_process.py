@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from kafka import KafkaConsumer
 from kafka import TopicPartition as KafkaPythonPartition
 
+from bench.systems.admin_clients import LayoutClient
 from broker.app.compaction_process import CompactionProcess
-from broker.cli.client import LayoutClient
 from broker.cli.main import main
 from storage.cleanup.compaction_job import Job, Outcome
 from tests.support.broker_process import BrokerProcess

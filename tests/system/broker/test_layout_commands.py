@@ -7,12 +7,12 @@ from collections.abc import Iterator
 import pytest
 from click.testing import CliRunner, Result
 
-from broker.cli.client import LayoutClient
+from broker.admin import topics
 from broker.cli.layout_render import draw
 from broker.cli.main import main
 from tests.support.broker_process import BrokerProcess
 from tests.support.raw.kafka import RawKafka
-from wire.admin.layouts import Response, Segment
+from wire.admin.layouts import Merge, Response, Segment
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -50,7 +50,7 @@ def test_split_seal_merge_and_describe_work_end_to_end(server: BrokerProcess) ->
         (("split", "t"), "either --at or --into"),
         (("merge", "t", "--range", "1-5"), "are not whole ranges; there are"),
         (("merge", "t", "--range", "15"), "is not FIRST-LAST"),
-        (("seal", "t", "--partition", "12"), "unknown_topic_or_partition"),
+        (("seal", "t", "--partition", "12"), "UNKNOWN_TOPIC_OR_PARTITION"),
     ],
 )
 def test_invalid_commands_get_a_clear_error(server: BrokerProcess, words: tuple[str, ...], said: str) -> None:
@@ -109,14 +109,14 @@ def test_a_merge_request_is_repeated_until_it_completes(
         Response(ranges=((0, 3),), changed=True),
     ]
 
-    def merge(client: LayoutClient, topic: str, first: int, last: int) -> Response:
-        assert (topic, first, last) == ("t", 0, 3)
+    async def merge(client: object, request: Merge) -> Response:
+        assert request == Merge(topic="t", first=0, last=3)
         answer = answers.pop(0)
         if isinstance(answer, KafkaError):
             raise answer
         return answer
 
-    monkeypatch.setattr(LayoutClient, "merge", merge)
+    monkeypatch.setattr(topics, "layout", merge)
     result = run(server, "merge", "t", "--range", "0-3")
     assert result.output.splitlines() == [
         "still in progress: merge of 0-3: 2-3 on 1, 2",

@@ -20,7 +20,7 @@ from kafka import KafkaConsumer
 from kafka import TopicPartition as KafkaPythonPartition
 from kafka.errors import OffsetOutOfRangeError
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from broker.cli.main import main
 from storage.log.sealed import open_sealed
 from tests.support.broker_process import BrokerProcess

@@ -87,7 +87,7 @@ def sealed_and_planned(folder):
         assert empty.output == "nothing to seal: the active segments are empty\n"
         wrong = run(brokers, 2, "seal", "t", "--partition", "99")
         assert wrong.exit_code != 0
-        assert "unknown_topic_or_partition" in wrong.output
+        assert "UNKNOWN_TOPIC_OR_PARTITION" in wrong.output
         # Load statistics from the leaders eventually reach the node that is queried.
         deadline = time.monotonic() + WAIT_LIMIT_S
         seen = set()

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from tests.support.campaigns import campaign_size
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_replication import WAIT_LIMIT_S, read_by_kafka_python

@@ -5,7 +5,7 @@ import threading
 import time
 from collections import Counter
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from tests.system.crash.load import INPUT_TOPIC, TOPICS, Load
 from wire.errors import KafkaError
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 from kio.schema.errors import ErrorCode
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from broker.config.topic_names import SHARDS_TOPIC
 from tests.support import shim
 from tests.support.broker_process import BrokerProcess

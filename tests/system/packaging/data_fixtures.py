@@ -28,7 +28,7 @@ from confluent_kafka.admin import (
     UserScramCredentialUpsertion,
 )
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from tests.support.broker_process import CHECKOUT, BrokerProcess
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.operations.site import TIMEOUT_S, until

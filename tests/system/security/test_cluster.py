@@ -67,7 +67,7 @@ def test_removing_a_node_is_authorized_confirmed_and_audited(nodes):
     node = follower(nodes)
     assert "Aborted" in node.cli("cluster", "remove", 1, stdin="n\n", fails=True)
     refused = sealog("cluster", "remove", 1, "--yes", "--bootstrap-server", node.address, fails=True)
-    assert ErrorCode.cluster_authorization_failed.name in refused
+    assert ErrorCode.cluster_authorization_failed.name.upper() in refused
     assert '"denied", "principal": "User:ANONYMOUS"' in node.audit_log.read_text()
     node.cli("cluster", "remove", 9, "--yes", fails=True)
     assert '"op": "remove", "node": 9' in node.audit_log.read_text()

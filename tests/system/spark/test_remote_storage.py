@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 from pyspark.sql import SparkSession
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import LATEST_TIERED, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, SealogError, UnknownTopicError

@@ -15,11 +15,11 @@ from typing import Any, NamedTuple, Self
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from bench.systems.admin_clients import ClusterClient
 from bench.systems.cluster import Cluster, SealogCluster
 from bench.systems.minio import MinioProcess
 from bench.systems.sealog import SealogProcess
 from bench.systems.server_process import CHECKOUT
-from broker.cli.client import ClusterClient
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import list_topics
 from storage.tiered.urls import open_store

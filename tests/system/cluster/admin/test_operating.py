@@ -12,7 +12,7 @@ from click.testing import CliRunner
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from broker.cli.client import ClusterClient
+from bench.systems.admin_clients import ClusterClient
 from broker.cli.main import main
 from tests.support.raw.kafka import RawKafka
 from tests.support.shared_cluster import SharedCluster

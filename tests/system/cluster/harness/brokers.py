@@ -13,7 +13,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Self
 
-from broker.cli.client import ClusterClient
+from bench.systems.admin_clients import ClusterClient
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.cluster_view import METADATA
 from tests.support.broker_process import CHECKOUT, answers_api_versions, free_port

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from broker.cli.client import LayoutClient
+from bench.systems.admin_clients import LayoutClient
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.client.settings import Address, client_settings

@@ -6,6 +6,7 @@ import re
 import socket
 import threading
 from dataclasses import asdict
+from itertools import pairwise
 from types import SimpleNamespace
 
 import pytest
@@ -14,7 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from broker.api.admin import cluster as handler
-from broker.cli import cluster_commands
+from broker.cli import connect
 from broker.cli.main import main
 from broker.metadata.cluster_view import Broker, Leadership, RangeStatus
 from broker.metadata.node_registry import (
@@ -32,8 +33,8 @@ from broker.security.caller import ANONYMOUS, Caller
 from tests.support.broker_process import BrokerProcess
 from tests.support.sim.node import SimNode
 from txn import keys
-from wire.admin import private_api
-from wire.admin.cluster import Add, Drain, Range, Remove, Response, Status
+from wire.admin import layouts, private_api
+from wire.admin.cluster import Add, Drain, Node, Range, Remove, Response, Status
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
@@ -133,11 +134,8 @@ class View:
 
     has_peers = True
 
-    def __init__(self, controller=1):
-        self._controller = controller
-
     def controller(self):
-        return self._controller
+        return 1
 
     def brokers(self):
         return [Broker(number, f"n{number}", 9000 + number) for number in (1, 2, 3)]
@@ -233,22 +231,15 @@ def test_impossible_change_is_refused_with_a_reason(world, request_, said):
     assert (found.message, found.error) == (said, int(ErrorCode.invalid_request) if said else 0)
 
 
-def test_non_controller_redirects_changes_to_controller(world):
-    world.context.cluster = View(controller=2)
-    found = ask(world, Drain(node=1))
-    assert (found.error, found.redirect) == (int(ErrorCode.not_controller), "n2:9002")
-    world.context.cluster = View(controller=-1)
-    assert ask(world, Drain(node=1)).redirect == ""
-
-
 # -- the commands
 
 
 class Server(threading.Thread):
     """A fake broker that serves one connection at a time. It closes the connection if `answer` returns None."""
 
-    def __init__(self, answer):
+    def __init__(self, answer, api=ApiKey.SEALOG_CLUSTER):
         super().__init__(daemon=True)
+        self.api = api
         self.socket = socket.create_server(("127.0.0.1", 0))
         self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
         self.answer = answer
@@ -263,11 +254,11 @@ class Server(threading.Thread):
             with connection, connection.makefile("rb") as stream:
                 while head := stream.read(4):
                     frame = stream.read(int.from_bytes(head, "big"))
-                    if int.from_bytes(frame[:2], "big") != ApiKey.SEALOG_CLUSTER:
+                    if int.from_bytes(frame[:2], "big") != self.api:
                         break  # The command is probing why its connection was closed.
                     correlation_id = int.from_bytes(frame[4:8], "big")
                     name = int.from_bytes(frame[8:10], "big")
-                    request = private_api.decode_request(ApiKey.SEALOG_CLUSTER, frame[10 + name :])
+                    request = private_api.decode_request(self.api, frame[10 + name :])
                     response = self.answer(request)
                     if response is None:
                         break
@@ -278,15 +269,14 @@ def run(server, *words):
     return CliRunner().invoke(main, ["cluster", *words, "--bootstrap-server", server.address])
 
 
-def test_commands_follow_redirect_to_controller():
+def test_commands_send_the_change_and_print_its_plan():
     asked = []
 
     def controller(request):
         asked.append(request)
         return Response(changed=True, plan=("metadata: move ...",))
 
-    there = Server(controller)
-    here = Server(lambda request: Response(error=int(ErrorCode.not_controller), redirect=there.address))
+    here = Server(controller)
     assert run(here, "drain", "3").output == "node 3 is being drained\n  metadata: move ...\n"
     assert run(here, "drain", "3", "--undo").output.startswith("node 3 is no longer drained")
     assert run(here, "add", "4", "--peer", "h:1", "--rack", "r", "--no-wait").output.startswith(
@@ -297,22 +287,47 @@ def test_commands_follow_redirect_to_controller():
     assert asked[2:] == [Add(node=4, peer="h:1", rack="r"), Remove(node=3)]
     assert run(here, "remove", "3", "--cancel").output.startswith("node 3 stays in the cluster")
     assert asked[-1] == Remove(node=3, cancel=True)
-    nobody = Server(
-        lambda request: Response(error=int(ErrorCode.not_controller), message="the cluster has no controller")
+    refusal = Response(error=int(ErrorCode.invalid_request), message="no such node")
+    refused = run(Server(lambda request: refusal), "drain", "3")
+    assert (refused.exit_code, refused.output) == (1, "Error: no such node (INVALID_REQUEST)\n")
+
+
+def test_progress_is_followed_through_another_node_when_the_first_is_gone():
+    last = Server(
+        lambda request: Response(ranges=(Range(name="metadata", replicas=(2,), leader=2, epoch=1),))
     )
-    refused = run(nobody, "drain", "3")
-    assert refused.exit_code == 1
-    assert "the cluster has no controller" in refused.output
+    nodes = Node(id=1), Node(id=2, address=last.address)
+    answers = iter([Response(changed=True), Response(nodes=nodes)])
+    assert run(Server(lambda request: next(answers, None)), "remove", "1", "--yes").output.splitlines() == [
+        "node 1 is leaving",
+        "  node 1 is being removed",
+        "  node 1 is removed: the cluster has 1 node. Its process exits by itself",
+    ]
 
 
 def test_command_retries_closed_connection_until_timeout(monkeypatch):
     answers = iter([None, None, Response(changed=True)])
     server = Server(lambda request: next(answers))
     assert run(server, "drain", "3").output == "node 3 is being drained\n"
-    monkeypatch.setattr(cluster_commands, "RETRY_S", 0.5)
+    monkeypatch.setattr(connect, "RETRY_S", 0.5)
     given_up = run(Server(lambda request: None), "drain", "3")
     assert given_up.exit_code == 3
     assert "the broker closed the connection" in given_up.output
+
+
+def test_split_into_is_not_applied_twice_when_its_response_is_lost():
+    starts = {0}
+
+    def controller(request):
+        is_new = isinstance(request, layouts.Split) and not starts >= set(request.at)
+        if is_new:
+            starts.update(request.at)
+            return None  # The controller is deposed before it answers.
+        return layouts.Response(ranges=tuple((a, b - 1) for a, b in pairwise([*sorted(starts), 8])))
+
+    server = Server(controller, ApiKey.SEALOG_LAYOUT)
+    result = CliRunner().invoke(main, ["split", "t", "--into", "2", "-b", server.address])
+    assert result.output.endswith(": 0-3, 4-7\n")
 
 
 def test_single_broker_shows_status_and_refuses_changes(tmp_path):
