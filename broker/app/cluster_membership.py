@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import Final, Protocol
@@ -15,17 +16,23 @@ from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping
 from broker.peers.ranges import AllLeaders
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import MetadataGroup
-from broker.replicas.raft.peer_directory import ADVERTISE_MS, Address, Links, PeerDirectory
+from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, Address, Links, PeerDirectory
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
+from raftish.core.membership import Membership
 from raftish.host.group import Group
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from txn import keys
 from txn.store import MetaStore
 
+log = logging.getLogger("sealog")
+
+LISTEN_MS: Final = 4_000
+"""How long a node with `--peers` that seems to be alone waits for other nodes. They reconnect within three seconds."""
 FULL_ANNOUNCEMENT_TICKS: Final = 10
 """Once in this many heartbeat intervals, nodes compare their range leaders, and peer addresses are repeated."""
 
@@ -55,6 +62,7 @@ class ClusterMembership:
         peers: The peer addresses in `--peers`. Without any, the node sends nothing and has no heartbeat timer.
         process_id: A random number that identifies this process.
         on_lost_state: Called with the reason if the data directory is wiped or stale. See `LostState.mark`.
+        is_rebuilding: Returns whether this node's replica of the metadata is being rebuilt.
         on_tick: Called once per heartbeat interval after the node has joined.
         fatal: Called when the node has to stop.
 
@@ -78,6 +86,7 @@ class ClusterMembership:
         new_directory_id: Callable[[], int],
         process_id: int,
         on_lost_state: Callable[[str], None],
+        is_rebuilding: Callable[[], bool],
         on_tick: Callable[[], None],
         fatal: Callable[[Exception], None],
     ) -> None:
@@ -87,6 +96,8 @@ class ClusterMembership:
         self._node_id = node.rpc.node_id
         self._scheduler = scheduler
         self._configured_peers = dict(peers)
+        self._on_lost_state = on_lost_state
+        self._is_rebuilding = is_rebuilding
         self._on_tick = on_tick
         self._fatal = fatal
         self._ticks = 0
@@ -96,7 +107,7 @@ class ClusterMembership:
         make_dir_durable(disk, METADATA_DIRECTORY)
         self.join = NodeJoin(
             node.rpc,
-            list(peers) or [self._node_id],
+            list(peers),
             disk,
             new_directory_id,
             has_nothing=lambda: not node.metadata.replicated.applied_lsn,
@@ -106,7 +117,7 @@ class ClusterMembership:
         if not self.join.is_done:
             self._check_is_alone(self.join.bootstrap.founders)
         self.generations = Generations(
-            self._node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=on_lost_state
+            self._node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=self._on_stale
         )
         self.directory = PeerDirectory(
             node.rpc,
@@ -120,6 +131,65 @@ class ClusterMembership:
         self.join.peer_directory = self.directory
         self.directory.hints = self.join.addresses
         node.rpc.on(NodeHeartbeat, self._on_heartbeat)
+
+    # Joining.
+
+    async def wait_until_accepted(self) -> None:
+        """Return when this node may take part in the metadata group. Raises OSError.
+
+        A node that seems to be its cluster's only voter would elect itself without asking anybody. If it is wiped, or
+        a backup from before the cluster grew, only the nodes that reach it can tell, so it listens for them first.
+        """
+        if not self.join.bootstrap.founders:
+            await self._listen_before_founding()
+        elif self._configured_peers and self.join.is_done and self._seems_alone():
+            await self._listen_before_leading()
+        await self.join.accepted
+
+    async def _listen_before_founding(self) -> None:
+        log.info("node %d founds a cluster unless one claims it within %d ms", self._node_id, LISTEN_MS)
+        await sleep(self._scheduler, LISTEN_MS)
+        # Only a member of a cluster sends heartbeats. It will also say what the cluster knows about this node.
+        while not self.join.is_done and self.directory.recently_seen():
+            await sleep(self._scheduler, HEARTBEAT_MS)
+        if not self.join.is_done:
+            self.join.found_alone()
+
+    async def _listen_before_leading(self) -> None:
+        log.info("node %d is the only voter, and listens for other nodes for %d ms", self._node_id, LISTEN_MS)
+        await sleep(self._scheduler, LISTEN_MS)
+        if silent := self._silent_strangers():
+            log.warning(
+                "waiting for the nodes %s: they are in --peers but unknown to this data directory, which may be an "
+                "older copy. Start them, or remove them from --peers if they have never been members",
+                silent,
+            )
+        while self._silent_strangers():
+            await sleep(self._scheduler, HEARTBEAT_MS)
+
+    def _silent_strangers(self) -> list[int]:
+        known = {self._node_id, *self.join.bootstrap.founders, *self.join.addresses}
+        strangers = sorted(self._configured_peers.keys() - known)
+        return [node for node in strangers if self.accepts(node) and not self.accepts_raft(node)]
+
+    @property
+    def first_members(self) -> Membership:
+        """The metadata group's initial configuration."""
+        return Membership(frozenset(self.join.bootstrap.founders))
+
+    def _seems_alone(self) -> bool:
+        """Whether this node is the only voter according to its own metadata log, and could elect itself."""
+        _, members = self._node.metadata.known_members(self.first_members)[-1]
+        return members.voters == {self._node_id} and not self._is_rebuilding()
+
+    def _on_stale(self, reason: str) -> None:
+        # A rebuild keeps the logs. This copy may have led since it was restored, in terms that others have used too.
+        if self._seems_alone():
+            raise Fatal(
+                f"{reason}. It dates from when this node was the only voter, so it cannot be brought up to date. "
+                "Start the node with an empty data directory to rebuild it from its peers"
+            )
+        self._on_lost_state(reason)
 
     def joined(self, group: Group) -> None:
         """Take the members from the metadata group from now on. Raises `Fatal` if the node needs `--peers`."""
@@ -200,6 +270,7 @@ class ClusterMembership:
         try:
             has_restarted = self.generations.on_report(peer, heartbeat.generations)
         except (OSError, Fatal) as error:
+            self.is_stopping = True
             self._fatal(error)
             return
         if has_restarted and (answer := self._heartbeat()) is not None:

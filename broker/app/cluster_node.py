@@ -70,7 +70,6 @@ from broker.security.access import AccessControl
 from broker.tiering.interfaces import Workers
 from broker.tiering.service import Tiering
 from raftish.core.config import Config
-from raftish.core.membership import Membership
 from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequest
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
@@ -160,6 +159,7 @@ class ClusterNode:
             new_directory_id=lambda: new_uuid().int >> 72,
             process_id=process_id,
             on_lost_state=lambda reason: self._lost_state.mark(reason),
+            is_rebuilding=lambda: METADATA_GROUP in self._hard_states.rebuilding,
             on_tick=self._on_tick,
             fatal=fatal,
         )
@@ -428,11 +428,13 @@ class ClusterNode:
 
     async def _join(self) -> None:
         """Take this node from its start to serving clients."""
-        await self.membership.join.accepted
         try:
+            await self.membership.wait_until_accepted()
             if METADATA_GROUP not in self._hard_states:
                 self._hard_states.add(METADATA_GROUP, 0)
             await completion(self._hard_states.when_all_durable)
+            if self.membership.is_stopping:
+                return
             self._join_metadata_group()
         except (OSError, Fatal) as error:
             self.fatal(error)
@@ -473,9 +475,8 @@ class ClusterNode:
 
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
-        self.metadata.join(self.host, state, Membership(frozenset(self.membership.join.bootstrap.founders)))
+        self.metadata.join(self.host, state, self.membership.first_members)
         self.membership.joined(self.metadata.group)
-        self._campaign_if_single(METADATA_GROUP)
         view = self.metadata.view
         self._settings.watch(view)
         self.access.watch(view)
@@ -485,11 +486,6 @@ class ClusterNode:
         self.log_starts.watch(view)
         self.membership.watch(view)
         serve_commit_index(self.rpc, self.metadata)
-
-    def _campaign_if_single(self, group: int) -> None:
-        """On a broker without peers, skip the election timeout that Raft keeps once a group has had other members."""
-        if not self.view.has_peers:
-            self.host.groups[group].campaign()
 
     # Events from records and replicas.
 
@@ -522,7 +518,6 @@ class ClusterNode:
         self.shards.opened(group)
         self.cleanup.changed(group)
         self.reassigner.touch(group)
-        self._campaign_if_single(group)
 
     def _on_replica_gone(self, group: int) -> None:
         self.topics.gone(group)
@@ -675,8 +670,9 @@ class ClusterNode:
         self.membership.is_stopping = True
         self.membership.directory.tick()
         self.shards.flush()
-        for group in self.host.groups.values():
-            group.raft.may_campaign = False
+        self.replica_manager.stop_campaigning()
+        if self.membership.group is not None:
+            self.membership.group.raft.may_campaign = False
 
         async def transfer() -> None:
             await self.leaderships.transfer_all_leaderships()

@@ -26,6 +26,7 @@ class ClusterBootstrap:
 
     Attributes:
         founders: The initial voters. They come from `--peers`, or from the `JoinOffer` on a node that is added later.
+            Empty while a node with only itself in `--peers` waits to see whether a cluster knows it.
         directory_ids: By node id, for this node and for the founders that it has heard from.
     """
 
@@ -37,7 +38,7 @@ class ClusterBootstrap:
 
     @property
     def is_done(self) -> bool:
-        return set(self.directory_ids) >= set(self.founders)
+        return bool(self.founders) and set(self.directory_ids) >= set(self.founders)
 
     @property
     def is_founder(self) -> bool:

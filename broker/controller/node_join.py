@@ -44,7 +44,7 @@ class NodeJoin:
     """Drives this node's entry into its cluster. File I/O blocks; the constructor raises OSError or `Fatal`.
 
     Args:
-        configured: The node ids in `--peers`.
+        configured: The node ids in `--peers`. Empty for a single broker.
         new_directory_id: Returns a random id for a new data directory.
         has_nothing: Returns True while this node has applied no committed metadata. The entries in its log, including
             the one that records its directory id, may then still be lost.
@@ -90,11 +90,20 @@ class NodeJoin:
     ) -> ClusterBootstrap:
         """Load the bootstrap state, or create and store it on the first start."""
         data = read_state(self._disk, BOOTSTRAP_FILE)
-        if data is not None:
-            return ClusterBootstrap.unpacked(node_id, data)
-        bootstrap = ClusterBootstrap(node_id, configured, {node_id: new_directory_id()})
+        stored = ClusterBootstrap.unpacked(node_id, data) if data is not None else None
+        if stored is not None and stored.founders:
+            return stored
+        founders = () if len(configured) == 1 else configured or (node_id,)
+        directory_ids = stored.directory_ids if stored is not None else {node_id: new_directory_id()}
+        bootstrap = ClusterBootstrap(node_id, founders, directory_ids)
         self._write(BOOTSTRAP_FILE, bootstrap.packed())
         return bootstrap
+
+    def found_alone(self) -> None:
+        """Found a cluster of one, because no cluster has claimed this node. Blocks. Raises OSError."""
+        self.bootstrap.founders = (self.bootstrap.node_id,)
+        self._write(BOOTSTRAP_FILE, self.bootstrap.packed())
+        self.accepted.set_result(None)
 
     def _write(self, path: str, data: bytes) -> None:
         """Replace the file atomically. Blocks until the change is durable."""

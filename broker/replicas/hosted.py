@@ -73,13 +73,6 @@ class HostedReplica:
         """Make the node's periodic tasks look at this replica again."""
         self._on_change(self.number)
 
-    def may_campaign(self, node_id: int) -> bool:
-        """Return whether the record lists this node as a voter.
-
-        A returning replica with an empty log replays the memberships of its earlier stay, so its own log cannot tell.
-        """
-        return node_id in self.record.replicas
-
     def mark_damaged(self, damage: BaseException) -> None:
         if self.damage is None:
             log.error("The replica of range %s on this node is damaged: %s", self.name, damage)

@@ -82,6 +82,8 @@ class ReplicaOwner(Protocol):
 
     def create_again(self, hosted: HostedReplica) -> None: ...
 
+    def update_candidacy(self, hosted: HostedReplica) -> None: ...
+
 
 class ReplicaLoader:
     """Takes replicas from `Stage.MAKING` to `Stage.HERE`, and reopens them after a snapshot installation."""
@@ -324,8 +326,9 @@ class ReplicaLoader:
             group,
             self._hard_states.state(group),
             is_new=is_new,
-            may_campaign=hosted.may_campaign(self._node_id),
+            may_campaign=False,
         )
+        self._owner.update_candidacy(hosted)
         joined.raft.announces_commits = not hosted.record.holds_shards
         self._events.on_open(group)
         self._child_bootstrap.check_soon()

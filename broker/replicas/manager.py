@@ -108,14 +108,16 @@ class ReplicaManager:
         """Groups that list this node but have no slot, each with its record's index. They wait for `on_caught_up`."""
         self._without_slot: list[str] = []
         """The directories that had no slot at the start, until they are deleted."""
-        self._is_closed = False
+        self._has_only_copy = self._is_stopping = self._is_closed = False
 
     def start(self, *, has_only_copy: bool) -> None:
         """Find the replicas on disk, and delete the files of interrupted removals. Raises OSError or `Fatal`.
 
         Args:
-            has_only_copy: Delete nothing before the metadata confirms it, because a damaged table may lack slots.
+            has_only_copy: The node has no peers. It deletes nothing before the metadata confirms it, because a damaged
+                table may lack slots, and its replicas campaign at once.
         """
+        self._has_only_copy = has_only_copy
         self._unclaimed = {
             group: since for group, since in self._hard_states.groups.items() if _is_range(group)
         }
@@ -191,6 +193,8 @@ class ReplicaManager:
     def on_caught_up(self) -> None:
         """Create the deferred replicas, now that all metadata from before this node's start has been applied."""
         self._has_caught_up = self._has_passed_barrier = True
+        for hosted in self.hosted.values():
+            self.update_candidacy(hosted)
         for group, lsn in list(self._deferred.items()):
             self.on_record(group, self._records[group], lsn)
         self._wake()
@@ -203,8 +207,27 @@ class ReplicaManager:
         hosted.record, hosted.lsn = record, lsn
         if self._node_id not in record.holders:
             self._loader.cancel_bootstrap(hosted)
-        if hosted.range is not None and hosted.range.group is not None:
-            hosted.range.group.raft.may_campaign = hosted.may_campaign(self._node_id)
+        self.update_candidacy(hosted)
+
+    def update_candidacy(self, hosted: HostedReplica) -> None:
+        """Tell Raft whether the replica may campaign. Its own log cannot tell.
+
+        A returning replica replays the memberships of its earlier stay. A restored backup may date from when the
+        replica was the only voter, so it leads alone only if the current record allows that it still is.
+        """
+        group, record = self._host.groups.get(hosted.number), hosted.record
+        if group is not None and group.failure is None:
+            is_confirmed_alone = self._has_passed_barrier and 1 in (len(record.replicas), len(record.goal))
+            group.set_candidacy(
+                may_campaign=self._node_id in record.replicas and not self._is_stopping,
+                may_lead_alone=self._has_only_copy or is_confirmed_alone,
+            )
+
+    def stop_campaigning(self) -> None:
+        """Keep all replicas, including those that are opened later, from becoming leaders."""
+        self._is_stopping = True
+        for hosted in self.hosted.values():
+            self.update_candidacy(hosted)
 
     def record(self, group: int) -> RangeRecord | None:
         """Return the latest committed record of a range."""

@@ -121,6 +121,8 @@ class Raft:
         self.memberships = Memberships(known_members)
         self.may_campaign = may_campaign
         """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
+        self.may_lead_alone = True
+        """The driver clears it while the log may be an older copy. A sole voter asks nobody who could tell."""
         self.announces_commits = True
         """The driver clears it if nothing waits at the followers. They then learn of commits with the next message."""
         self.now_ms = now_ms
@@ -156,9 +158,7 @@ class Raft:
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
         self._arm_timeout()
-        if self._is_electable() and self.membership.voters == {node_id} and not self.memberships.index:
-            # This node has always been the only voter, so there is no other leader to wait for.
-            self._start_election(transfer=False)
+        self._campaign_if_sole_voter()
 
     @property
     def loss_term(self) -> int:
@@ -282,6 +282,16 @@ class Raft:
         self._advance_clock(now_ms)
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
             self._start_pre_vote()
+
+    def set_candidacy(self, now_ms: float, *, may_campaign: bool, may_lead_alone: bool) -> None:
+        """Set these two attributes. A sole voter that becomes electable campaigns at once."""
+        self._advance_clock(now_ms)
+        self.may_campaign, self.may_lead_alone = may_campaign, may_lead_alone
+        self._campaign_if_sole_voter()
+
+    def _campaign_if_sole_voter(self) -> None:
+        if self.membership.voters == {self.node_id}:
+            self.campaign(self.now_ms)
 
     def step_down(self, now_ms: float) -> None:
         """Stop leading. The next leader, which may be this node, has a later term."""
@@ -448,7 +458,7 @@ class Raft:
 
     def _is_electable(self) -> bool:
         """Whether this node may be elected."""
-        if self.outbox.hard_state.rebuilding:
+        if self.outbox.hard_state.rebuilding or not (self.may_lead_alone or self._other_voters()):
             return False
         is_voter = self.may_campaign and self.node_id in self.membership.voters
         return is_voter and self.following.restoring is None and not self._abstains()

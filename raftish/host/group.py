@@ -248,6 +248,13 @@ class Group:
         self.raft.campaign(self._host.now_ms())
         self._host.wake(self)
 
+    def set_candidacy(self, *, may_campaign: bool, may_lead_alone: bool) -> None:
+        """See `Raft.set_candidacy`."""
+        role = self.raft.role
+        self.raft.set_candidacy(self._host.now_ms(), may_campaign=may_campaign, may_lead_alone=may_lead_alone)
+        if self.raft.role is not role:
+            self._host.wake(self)
+
     def step_down(self, term: int) -> None:
         """End this node's leadership in `term`, if it still has it, and campaign for the next term."""
         if self.failure is None and self.raft.is_leader and self.raft.term == term:

@@ -20,6 +20,7 @@ from typing import Final
 import msgpack
 from crc32c import crc32c
 
+from broker.metadata.fatal import Fatal
 from broker.peers.membership import GenerationReport
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
@@ -148,10 +149,7 @@ class Generations:
         process_id, generation = report.peers.get(self._node_id, (self._process_id, 0))
         if process_id != self._process_id and generation > self._found:
             if not self._is_new:
-                self._on_stale(
-                    f"the data directory is an older copy: it is of generation {self._found}, "
-                    f"and node {peer} has seen generation {generation}"
-                )
+                self._report_stale(peer, generation)
             self._advance_now(max(generation, self._generation) + 1)
             self._found = generation
         self._checked_by.add(peer)
@@ -159,6 +157,17 @@ class Generations:
         is_new_process = self._processes.get(peer) != report.process_id
         self._processes[peer] = report.process_id
         return is_new_process and report.found > 0
+
+    def _report_stale(self, peer: int, generation: int) -> None:
+        try:
+            self._on_stale(
+                f"the data directory is an older copy: it is of generation {self._found}, "
+                f"and node {peer} has seen generation {generation}"
+            )
+        except (OSError, Fatal):
+            # The node stops. Its restarts must not add up to the generation that the peer has seen.
+            self._advance_now(self._found)
+            raise
 
     def _record(self, peer: int, report: GenerationReport) -> None:
         process_id, generation = self._peers.get(peer, (report.process_id, 0))

@@ -171,11 +171,15 @@ class MetadataGroup:
         self, host: Host, hard_state: HardState, first: Membership, number: int = METADATA_GROUP
     ) -> None:
         """Start taking part in Raft. `first` is the initial membership, used if no snapshot has a later one."""
-        if self._members is None:
-            self._members = (0, first)
-        known = [self._members, *self.log.members_after(self._members[0])]
+        known = self.known_members(first)
+        self._members = known[0]
         # Its heartbeats share the datagrams of the node heartbeats, and keep every node's idea of the controller fresh.
         self.group = host.add(number, self.log, hard_state, known, self, may_quiesce=False)
+
+    def known_members(self, first: Membership) -> list[tuple[int, Membership]]:
+        """Return (index, membership) of the last applied configuration, or else of `first`, and of all later ones."""
+        applied = self._members or (0, first)
+        return [applied, *self.log.members_after(applied[0])]
 
     @property
     def view(self) -> MetaStore:

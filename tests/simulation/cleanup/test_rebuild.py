@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from broker.app.cluster_membership import LISTEN_MS
 from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
 from broker.monitoring.problems import Kind
 from broker.peers.membership import CommitIndexRequest
@@ -175,8 +176,12 @@ def test_a_stale_node_stops_if_repair_is_off() -> None:
     backup = cluster.disks[2].backup()
     cluster.advance(INTERVAL_MS + 1_000)
     cluster.replace_disk(2, backup)
-    cluster.scheduler.run_until(lambda: bool(cluster.fatal))
-    assert "is an older copy" in str(cluster.fatal[0])
+    for _ in range(5):  # A supervisor restarts it, and every start raises the generation.
+        cluster.scheduler.run_until(lambda: bool(cluster.fatal), max_ms=1_000)
+        assert "is an older copy" in str(cluster.fatal[0])
+        cluster.cut_power(2)
+        cluster.fatal.clear()
+        cluster.start(2)
 
 
 def test_a_data_directory_of_another_cluster_is_not_rebuilt() -> None:
@@ -201,20 +206,93 @@ def test_a_node_that_was_added_later_is_rebuilt() -> None:
     assert_nothing_is_lost(cluster, writer)
 
 
-def test_the_first_node_of_a_cluster_that_has_grown_is_rebuilt() -> None:
-    """Its empty metadata log begins with a membership in which it is alone."""
-    cluster, writer = cluster_with_records(nodes=1, factor=1)
-    operator = Operator(cluster)
-    for node in (1, 2):
-        operator.wants("add", node)
-        cluster.come(node, [0])
-        operator.finish()
+def give_three_replicas(cluster: SimRanges) -> None:
     member = cluster.controller()
     placement = member.node.controller.partition_placement
     placement.set_replication_factor(member.topics.get("t"), 3, lambda error: None)
     cluster.run_until(lambda: all(len(one.replicas) == 3 for one in member.topics.ranges.values()))
     cluster.whole()
+
+
+def grown_cluster() -> tuple[SimRanges, Writer, Any]:
+    """Also returns a backup of node 0 from when it was alone."""
+    cluster, writer = cluster_with_records(nodes=1, factor=1)
+    backup = cluster.disks[0].backup()
+    operator = Operator(cluster)
+    for node in (1, 2):
+        operator.wants("add", node)
+        cluster.come(node, [0])
+        operator.finish()
+    give_three_replicas(cluster)
+    write_more([writer], 1)
+    cluster.advance(INTERVAL_MS + 1_000)
+    return cluster, writer, backup
+
+
+def leads_any(cluster: SimRanges, node: int) -> bool:
+    return any(group.raft.is_leader for group in cluster.members[node].host.groups.values())
+
+
+@pytest.mark.parametrize("peers", [(0,), (0, 1, 2)])
+def test_the_first_node_of_a_cluster_that_has_grown_is_rebuilt(peers: tuple[int, ...]) -> None:
+    """Its empty metadata log begins with a membership in which it is alone."""
+    cluster, writer, _ = grown_cluster()
+    cluster.told[0] = peers
     cluster.replace_disk(0)
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize(("peers", "isolated_ms"), [((0,), LISTEN_MS - 1_000), ((0, 1, 2), 2 * LISTEN_MS)])
+def test_a_backup_from_before_the_cluster_grew_is_refused_before_it_leads(
+    peers: tuple[int, ...], isolated_ms: int
+) -> None:
+    cluster, _, backup = grown_cluster()
+    cluster.told[0] = peers
+    cluster.isolate(0)
+    cluster.replace_disk(0, backup)
+    cluster.advance(isolated_ms)
+    cluster.heal()
+    cluster.scheduler.advance(LISTEN_MS)
+    assert not leads_any(cluster, 0)
+    assert "when this node was the only voter" in str(cluster.fatal[0])
+
+
+def test_a_backup_that_has_run_as_a_single_broker_is_not_let_into_the_grown_cluster() -> None:
+    cluster, _, backup = grown_cluster()
+    cluster.told[0] = ()
+    cluster.isolate(0)
+    cluster.replace_disk(0, backup)
+    cluster.run_until(lambda: leads_any(cluster, 0))
+    cluster.cut_power(0)
+    del cluster.told[0]
+    cluster.heal()
+    cluster.scheduler.run_until(lambda: bool(cluster.fatal), max_ms=LISTEN_MS)
+    assert "Start the node with an empty data directory" in str(cluster.fatal[0])
+
+
+@pytest.mark.parametrize("age_ms", [0, INTERVAL_MS + 1_000], ids=["same generation", "older generation"])
+def test_a_backup_from_when_a_range_had_one_replica_does_not_elect_itself(age_ms: int) -> None:
+    cluster, writer = cluster_with_records(factor=1)
+    (node,), group = roles(cluster), group_of(cluster)
+    cluster.members[node].metadata.snapshot()  # so that the restored node opens the replica at once
+    generations = cluster.members[node].membership.generations
+    generation = generations.report().current
+    cluster.run_until(lambda: generations.report().current > generation)
+    backup = cluster.disks[node].backup()
+    write_more([writer], 5)
+    give_three_replicas(cluster)
+    cluster.advance(age_ms)
+    assert (generations.report().current > generation + 1) == bool(age_ms)
+    cluster.lost = lambda source, number, message: number == group
+    cluster.isolate(node)
+    cluster.replace_disk(node, backup)
+    cluster.advance(500)
+    assert group in cluster.members[node].host.groups
+    assert not leads_any(cluster, node)
+    cluster.heal()
+    cluster.advance(500)
+    assert not cluster.members[node].host.groups[group].raft.is_leader
+    cluster.lost = nothing_is_lost
     assert_nothing_is_lost(cluster, writer)
 
 

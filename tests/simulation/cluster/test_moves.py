@@ -344,6 +344,17 @@ def test_replica_that_returns_is_created_only_after_its_old_files_are_deleted():
     assert disk.exists(path)
 
 
+def test_stopping_node_does_not_campaign_for_ranges_that_are_created_or_changed_later():
+    cluster = SimRanges(8)
+    cluster.create_topic("t", 3)
+    member = cluster.members[(cluster.controller().node_id + 1) % 3]
+    member.transfer_all_leaderships(lambda: None)
+    before = len(member.host.groups)
+    cluster.create_topic("later", 1)
+    cluster.run_until(lambda: len(member.host.groups) > before)
+    assert not any(group.raft.may_campaign for group in member.host.groups.values())
+
+
 def test_node_may_campaign_only_when_the_range_record_lists_it():
     cluster = SimRanges(8)
     cluster.create_topic("t", 3)

@@ -436,15 +436,14 @@ def test_sole_voter_that_never_had_peers_leads_at_once():
     assert rig.raft.commit == 2
 
 
-def test_sole_voter_that_had_peers_waits_for_a_timeout():
-    """A former peer may still be leading, based on this node's acknowledgement."""
+def test_sole_voter_that_had_peers_campaigns_at_once():
+    """There are no leases: a former peer that still leads can neither commit nor pass a barrier."""
     rig = Rig(voters=(1,))
     alone = Membership(frozenset((1,)))
     rig.disk.entries = [Entry(1, 1, Kind.MEMBERSHIP, members.encode(alone))]
     rig.disk.hard_state = HardState(1, None)
     rig.restart()
-    assert rig.raft.role is Role.FOLLOWER
-    rig.wait(100)
+    assert rig.raft.role is Role.CANDIDATE
     rig.flush()
     assert rig.raft.is_leader
 
