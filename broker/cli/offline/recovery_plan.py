@@ -151,7 +151,7 @@ class Planner:
                 step=record.step + 1,
                 left=tuple(sorted(gone - {node})),
                 dropped=tuple(one for one in record.dropped if one != node),
-                wanted=record.factor,
+                wanted=_factor_after_recovery(record),
             )
         alone = replace(alone, lost=False)
         if self._here.replicas[group].has_ended and not record.becomes:
@@ -176,7 +176,7 @@ class Planner:
             target=(),
             left=(),
             dropped=(),
-            wanted=record.factor,
+            wanted=_factor_after_recovery(record),
             base_term=base_term,
             loss_terms=((record.first, record.last, base_term),),
         )
@@ -196,7 +196,7 @@ class Planner:
                 record.last,
                 (self._here.node,),
                 self._now_ms,
-                wanted=record.factor,
+                wanted=_factor_after_recovery(record),
                 base_term=self._here.base_term,
                 loss_terms=((record.first, record.last, self._here.base_term),),
             )
@@ -267,3 +267,8 @@ class Planner:
     def _numbers(self) -> None:
         self._put(keys.PRODUCER_IDS, self._records.get(keys.PRODUCER_IDS, 1) + NUMBERS_BETWEEN)
         self._put(keys.GROUP_NUMBERS, self._next_group - FIRST_GROUP)
+
+
+def _factor_after_recovery(record: RangeRecord) -> int:
+    """A topic keeps its replication factor. That of the shards follows the number of nodes, which is now one."""
+    return 1 if record.holds_shards else record.factor

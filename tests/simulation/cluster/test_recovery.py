@@ -107,6 +107,10 @@ def test_recovered_node_without_peers_waits_for_no_election_timeout():
     when_serving(cluster.members[0], lambda: serving.append(True))
     cluster.run_until(lambda: serving, max_ms=RAFT.election_timeout_ms)
     assert [cluster.leader("t", partition)[0] for partition in range(3)] == [0, 0, 0]
+    monitor = cluster.members[0].monitor
+    monitor.check()
+    # An operator can lower the replication factor of a topic, but not that of the coordinator shards.
+    assert {one.subject.split()[0] for one in monitor.problems.active} == {"t"}
 
 
 def with_the_others_back(others):
