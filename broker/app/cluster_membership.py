@@ -14,8 +14,9 @@ from broker.metadata.data_directory import METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
+from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.raft.generations import Generations
-from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, Address, Links, PeerDirectory
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -42,6 +43,7 @@ class LocalNode(Protocol):
 
     rpc: RpcEndpoint
     metadata: MetadataGroup
+    rebuilds: RebuildDriver
     topics: RangeTopics
     view: RangesView
 
@@ -62,7 +64,6 @@ class ClusterMembership:
         peers: The peer addresses in `--peers`. Without any, the node sends nothing and has no heartbeat timer.
         process_id: A random number that identifies this process.
         on_lost_state: Called with the reason if the data directory is wiped or stale. See `LostState.mark`.
-        is_rebuilding: Returns whether this node's replica of the metadata is being rebuilt.
         on_tick: Called once per heartbeat interval after the node has joined.
         fatal: Called when the node has to stop.
 
@@ -86,7 +87,6 @@ class ClusterMembership:
         new_directory_id: Callable[[], int],
         process_id: int,
         on_lost_state: Callable[[str], None],
-        is_rebuilding: Callable[[], bool],
         on_tick: Callable[[], None],
         fatal: Callable[[Exception], None],
     ) -> None:
@@ -97,7 +97,6 @@ class ClusterMembership:
         self._scheduler = scheduler
         self._configured_peers = dict(peers)
         self._on_lost_state = on_lost_state
-        self._is_rebuilding = is_rebuilding
         self._on_tick = on_tick
         self._fatal = fatal
         self._ticks = 0
@@ -180,7 +179,7 @@ class ClusterMembership:
     def _seems_alone(self) -> bool:
         """Whether this node is the only voter according to its own metadata log, and could elect itself."""
         _, members = self._node.metadata.known_members(self.first_members)[-1]
-        return members.voters == {self._node_id} and not self._is_rebuilding()
+        return members.voters == {self._node_id} and METADATA_GROUP not in self._node.rebuilds.groups
 
     def _on_stale(self, reason: str) -> None:
         # A rebuild keeps the logs. This copy may have led since it was restored, in terms that others have used too.
@@ -332,6 +331,7 @@ class ClusterMembership:
             generations=self.generations.report(),
             leaders_digest=self._leaders_digest,
             deletion_lsn=node.topics.deletion_lsn,
+            awaits_metadata=node.rebuilds.awaits_metadata,
         )
 
     def _share_leaders(self) -> None:

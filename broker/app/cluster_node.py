@@ -159,7 +159,6 @@ class ClusterNode:
             new_directory_id=lambda: new_uuid().int >> 72,
             process_id=process_id,
             on_lost_state=lambda reason: self._lost_state.mark(reason),
-            is_rebuilding=lambda: METADATA_GROUP in self._hard_states.rebuilding,
             on_tick=self._on_tick,
             fatal=fatal,
         )
@@ -578,6 +577,7 @@ class ClusterNode:
             self.view,
             tiering=self.tiering,
             members=self.membership.voters,
+            awaiting_metadata=self.membership.directory.awaiting_metadata,
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,

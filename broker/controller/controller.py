@@ -59,6 +59,7 @@ class Controller:
         view: RangesView,
         *,
         members: Callable[[], Collection[int]],
+        awaiting_metadata: Collection[int],
         peer_address: Callable[[int], str],
         transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
@@ -75,6 +76,7 @@ class Controller:
         self.tiering = tiering
         self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid)
         self._members = members
+        self._awaiting_metadata = awaiting_metadata
         self._peer_address = peer_address
         record = store.get(keys.NODE)
         self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
@@ -178,8 +180,8 @@ class Controller:
             log.info("cannot update the node registry: %s", error)
 
     def node_views(self) -> Sequence[NodeView]:
-        """Return the nodes as placement sees them."""
-        return views(self.registry.all(), self.cluster.down_nodes())
+        """Return the nodes as placement sees them. A wiped node counts as down until it knows what it has lost."""
+        return views(self.registry.all(), {*self.cluster.down_nodes(), *self._awaiting_metadata})
 
     # Settings.
 

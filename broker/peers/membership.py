@@ -41,6 +41,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """A recent hash of the sender's `AllLeaders`. A node with the same digest does not send it that message."""
     deletion_lsn: int = 0
     """The metadata index of the last deletion of a topic that the sender has seen."""
+    awaits_metadata: bool = False
+    """The sender has lost its data, and takes every range that it learns of for one that it may have had."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

@@ -83,6 +83,8 @@ class PeerDirectory:
         """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
         self.disk_full: set[int] = set()
         """Nodes whose last heartbeat said that their disk is full."""
+        self.awaiting_metadata: set[int] = set()
+        """Nodes that are empty, or whose last heartbeat had `awaits_metadata`. New ranges avoid them."""
         self.deletion_lsn = 0
         """The highest `NodeHeartbeat.deletion_lsn` of any member."""
         self.hints: Mapping[int, str] = {}
@@ -148,10 +150,14 @@ class PeerDirectory:
     def on_heartbeat(self, node: int, heartbeat: NodeHeartbeat) -> None:
         if heartbeat.serving:
             self.stopped.discard(node)
-        if heartbeat.disk_full:
-            self.disk_full.add(node)
-        else:
-            self.disk_full.discard(node)
+        for nodes, applies in (
+            (self.disk_full, heartbeat.disk_full),
+            (self.awaiting_metadata, heartbeat.awaits_metadata),
+        ):
+            if applies:
+                nodes.add(node)
+            else:
+                nodes.discard(node)
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms())
         self._leaders_digests[node] = heartbeat.leaders_digest
@@ -161,6 +167,7 @@ class PeerDirectory:
             self.deletion_lsn = heartbeat.deletion_lsn
 
     def mark_empty(self, node: int) -> None:
+        self.awaiting_metadata.add(node)
         self._empty[node] = self._scheduler.monotonic_ms()
 
     def is_empty(self, node: int) -> bool:

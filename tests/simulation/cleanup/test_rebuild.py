@@ -119,6 +119,20 @@ def test_a_wiped_node_reports_its_rebuild_until_its_ranges_are_rebuilt_too(
     assert_nothing_is_lost(cluster, writer)
 
 
+def test_new_ranges_with_one_replica_avoid_a_wiped_node_that_would_take_them_for_lost() -> None:
+    cluster, _ = cluster_with_records()
+    node = (cluster.controller().node_id + 1) % 3
+    cluster.lost = lambda source, group, message: (
+        source == node and isinstance(peer_message(message), CommitIndexRequest)
+    )
+    cluster.replace_disk(node)
+    cluster.run_until(lambda: cluster.members[node].rebuilds.awaits_metadata)
+    cluster.advance(500)
+    assert cluster.create_topic("u", 3, 1).error_code is ErrorCode.none
+    cluster.lost = nothing_is_lost
+    wait_until_rebuilt(cluster)
+
+
 @pytest.mark.parametrize("loss", ["wiped", "stale"])
 def test_the_node_neither_votes_nor_acknowledges_while_the_only_other_copy_is_down(loss: str) -> None:
     cluster, writer = cluster_with_records()
