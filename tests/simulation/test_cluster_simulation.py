@@ -14,7 +14,7 @@ from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
 from tests.simulation.engine.plan import Plan
-from tests.simulation.engine.profiles import blackout
+from tests.simulation.engine.profiles import blackout, frozen_leader
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size
 
@@ -76,6 +76,13 @@ def test_a_planted_fault_is_found(mutant) -> None:
 
 def test_the_plan_that_finds_planted_faults_passes_without_them() -> None:
     run_plan(blackout(0, 3))
+
+
+def test_a_leader_that_trusts_its_frozen_clock_is_found() -> None:
+    seed = must_be_found(
+        lambda seed: run_plan(frozen_leader(seed)), txn_mutants.answers_without_a_barrier, 0, SEARCH_SEEDS
+    )
+    run_plan(frozen_leader(seed))
 
 
 @pytest.mark.soak

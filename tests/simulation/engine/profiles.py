@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterable
 from dataclasses import replace
 
+from tests.simulation.engine.clock import FROZEN
 from tests.simulation.engine.cluster_plan import cluster_fault, draw_for
 from tests.simulation.engine.plan import ActorSpec, Fault, Plan, draw_plan
 
@@ -65,4 +66,27 @@ def blackout(seed: int, nodes: int, later_faults: Iterable[str] = ()) -> Plan:
         ),
         faults=(Fault(800, "blackout"), *sorted(later, key=lambda fault: fault.at_ms)),
         damage=False,
+    )
+
+
+def frozen_leader(seed: int) -> Plan:
+    """One of three nodes is cut off from its peers while its clock stands still, so it never steps down."""
+    node, lasts_ms = seed % 3, 2_500
+    writer = {"topic": "shared", "every_ms": 40, "zombies": 0.0}
+    lister = {"topics": ["shared"], "every_ms": 100}
+    cut = {"others": [0, 1, 2], "ways": "both", "for_ms": lasts_ms, "holds": False}
+    return replace(
+        draw_for(seed, 3),
+        duration_ms=3_000,
+        latency_ms=1.0,
+        topics={"shared": (3, {})},
+        actors=(
+            *(ActorSpec("writer", f"w{number}", writer | {"v2": number == 0}) for number in range(2)),
+            ActorSpec("plain", "plain", {"topic": "shared", "every_ms": 40}),
+            *(ActorSpec("offset lister", f"lister{number}", lister) for number in range(2)),
+        ),
+        faults=(
+            Fault(500, "cut_off", cut, node),
+            Fault(500, "drift", {"rate": FROZEN, "for_ms": lasts_ms}, node),
+        ),
     )

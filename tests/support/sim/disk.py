@@ -357,6 +357,7 @@ class SimDisk:
         self.writes: Counter[str] = Counter()
         self.reads: Counter[str] = Counter()
         self.hints: list[tuple[str, int, int]] = []
+        """(path, position, size) of each `will_read` call."""
         self.write_delay_ms: Callable[[str], float] = lambda _: 0
         """By path: how long a write takes. If not 0, `append` writes in the background."""
         self.load_delay_ms = 0.0
@@ -366,7 +367,6 @@ class SimDisk:
         """If False, the page cache is so short of memory that it drops loaded pages at once."""
         self.waits: list[tuple[str, str]] = []
         """("read" or "write", path) for each time that the event loop would have waited for the device."""
-        """(path, position, size) of each `will_read` call."""
         self.flushes_in_flight = 0
         self.most_flushes_in_flight = 0
         self.open_files: set[SimFile] = set()
