@@ -12,7 +12,7 @@ from typing import Final
 from storage.io.disk import Disk
 from storage.recovery.chain_scan import ChainScan, Found
 from storage.segment.files import remove_orphans
-from storage.segment.format import CorruptLog
+from storage.segment.format import TRAILER_BYTES, CorruptLog
 from storage.segment.segment_file import Segment
 
 REWRITE_BYTES: Final = 4 << 20
@@ -36,8 +36,8 @@ def repair(scan: ChainScan, durable_ends: Mapping[int, int], *, is_flushed: bool
             raise CorruptLog(segment.path, segment.end, f"{reason}, but was durable up to byte {noted}")
     sealed = [found.segment for found in scan.found if found.segment.state == "SEALED"]
     for segment in sealed[-1:]:
-        # The process may have been killed before it flushed the newest trailer.
-        _rewrite(scan.disk, segment, segment.end, segment.file_size)
+        # The process may have been killed before it flushed the newest trailer. The rest was durable by then.
+        _rewrite(scan.disk, segment, segment.file_size - TRAILER_BYTES, segment.file_size)
     for found in unsealed:
         _cut(scan, found, found.segment.end if is_flushed else durable_ends.get(found.segment.segment_id, 0))
     listed = {(segment.segment_id, segment.generation) for segment in scan.segments}

@@ -57,8 +57,11 @@ class LogConfig:
 
     segment_bytes: int = 1 << 30
     """A segment is rolled after it exceeds this size."""
-    max_index_entries: int = 1_000_000
-    """A segment is also rolled when its index exceeds this many entries (24 bytes each in memory)."""
+    max_index_entries: int = 1 << 17
+    """A segment is also rolled when its index has this many entries, of 24 bytes each.
+
+    Every checkpoint contains the whole index, so this limit keeps frequent checkpoints cheap.
+    """
     max_batch_bytes: int = 1_048_588
     run_bytes: int = 16 << 10
     """An index entry covers at most this much, unless one batch alone is larger."""
@@ -69,11 +72,7 @@ class LogConfig:
     checkpoint_bytes: int = 64 << 20
     """An active segment gets a checkpoint when a restart would have to scan this many bytes of it."""
     checkpoint_entries: int = 1 << 14
-    """It also gets one after this many entries, if they amount to at least an eighth of its index.
-
-    With small batches, restart time is dominated by the entry count (about 5 us each). Every checkpoint contains
-    the whole index, so the ratio limits a segment's total checkpoint writes to nine times the index size.
-    """
+    """It also gets one after this many entries, because a restart spends about 10 us on each, however small."""
     close_checkpoint_bytes: int = 1 << 20
     """A clean close writes a checkpoint only when a restart would have to scan more than this."""
     producer_ttl_ms: int = 86_400_000

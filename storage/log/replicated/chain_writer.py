@@ -432,9 +432,8 @@ class ChainWriter(RangeChain, ABC):
     def _capture_if_due(self) -> None:
         """Capture a checkpoint if one is due. All appends must have been written."""
         active, last, config = self._active, self._checkpointer, self.config
-        entries = active.entries - last.entries
         if (
-            (entries >= config.checkpoint_entries and entries >= active.runs >> 3)
+            active.entries - last.entries >= config.checkpoint_entries
             or active.end - last.position >= config.checkpoint_bytes
         ) and last.state == "IDLE":
             last.capture(active, self._partitions, self._transactions_at_end())

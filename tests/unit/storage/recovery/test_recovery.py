@@ -15,6 +15,7 @@ from storage.recovery.check import check_directory
 from storage.segment.format import (
     GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
+    TRAILER_BYTES,
     CorruptLog,
     UnknownFormat,
     checkpoint_name,
@@ -25,6 +26,7 @@ from storage.segment.format import (
 from storage.segment.layout import LogConfig
 from storage.segment.numbering import MEMBERSHIP, Entry
 from storage.segment.scan import ScannedEntry, Scanner
+from tests.support.sim.disk import SimFile
 from tests.unit.storage.range_model import (
     DIRECTORY,
     SMALL,
@@ -369,17 +371,38 @@ def test_entry_count_triggers_a_checkpoint() -> None:
     assert owner.report.entries_scanned < 30
 
 
-def test_checkpoints_become_rarer_as_the_index_grows() -> None:
-    """Each checkpoint contains the whole index."""
+def test_start_scans_a_bounded_number_of_entries_however_large_the_index_is() -> None:
     owner = make(0, dataclasses.replace(PLAIN, checkpoint_entries=10, run_bytes=1))
-    for number in range(600):
+    for number in range(609):
         owner.wait_durable(number % 3, owner.append(number % 3, b"x"))
         owner.scheduler.run_until_idle()
-    written = owner.disk.writes[f"{DIRECTORY}/{checkpoint_name(1)}.tmp"]
-    assert 20 < written < 30, "600 entries, every tenth at first"
     owner.power_cut(0, keep="none")
     owner.recover()
-    assert owner.report.entries_scanned <= 600 / 8
+    assert owner.report.entries_scanned < 10
+
+
+def test_default_limits_bound_the_cost_of_checkpoints() -> None:
+    """Each checkpoint contains the whole index, so the index must stay small in relation to their interval."""
+    assert LogConfig().max_index_entries <= 8 * LogConfig().checkpoint_entries
+
+
+def test_start_rewrites_only_the_trailer_of_the_newest_sealed_segment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    owner = rolled()
+    newest = owner.log.segments[-2].path
+    owner.power_cut(0, keep="none")
+    written: list[int] = []
+    pwritev = SimFile.pwritev
+
+    def counted(file: SimFile, buffers: list[bytes], position: int) -> int:
+        if file.path == newest:
+            written.extend(map(len, buffers))
+        return pwritev(file, buffers, position)
+
+    monkeypatch.setattr(SimFile, "pwritev", counted)
+    owner.recover()
+    assert written == [TRAILER_BYTES]
 
 
 def test_checkpoint_excludes_queued_batches() -> None:
