@@ -271,6 +271,11 @@ class Segment:
             raise ValueError(f"{self.path} is closed")
         return file
 
+    def reopen(self) -> None:
+        """Replace the open file of an unsealed segment whose entries are all durable. Raises OSError."""
+        old, self._file = self.file(), self._disk.open(self.path)
+        old.close()
+
     def release_file(self) -> None:
         if self._file is not None:
             self._file.close()

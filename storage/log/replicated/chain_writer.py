@@ -156,7 +156,7 @@ class ChainWriter(RangeChain, ABC):
         """Whether the directory has a new segment whose name may not be durable."""
         self._gone: list[Segment] = []
         """Removed segments whose files stay open until the flush in flight ends."""
-        self._sealer = Sealer(disk, scheduler, self)
+        self._sealer = Sealer(disk, scheduler, self._on_sealed, self.fail)
         self._checkpointer = checkpoint.Checkpointer(disk, identity.directory)
         self._checkpointer.follow(self._active)
         self._captured_index = 0
@@ -316,14 +316,14 @@ class ChainWriter(RangeChain, ABC):
         # The footer records every partition's end offset, even if it wrote nothing to this segment.
         for partition, end_offset in rolled.ends.items():
             parent.index_of(partition, end_offset)
-        self._sealer.start(parent, rolled.producers)
+        self._sealer.start(parent, rolled.producers, self.config.footer_step_bytes)
 
-    def sealing_ended(self, sealed: Segment | None) -> None:
-        """Called by the `Sealer`, with None if there was no space for the footer."""
-        if sealed is not None:
-            self._unsealed.remove(sealed)
-            if self._hooks.on_sealed is not None:
-                self._hooks.on_sealed(sealed.segment_id, sealed.end_offsets())
+    def _on_sealed(self, segment: Segment) -> None:
+        with contextlib.suppress(OSError):  # Startup removes the checkpoint if this fails.
+            self._disk.remove(f"{self.directory}/{checkpoint_name(segment.segment_id)}")
+        self._unsealed.remove(segment)
+        if self._hooks.on_sealed is not None:
+            self._hooks.on_sealed(segment.segment_id, segment.end_offsets())
         self._seal_next()
 
     # Truncation.

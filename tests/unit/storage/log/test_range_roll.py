@@ -164,44 +164,40 @@ def test_child_that_cannot_be_flushed_fails_the_range(kind: str, path: str) -> N
     owner.recover()
 
 
-@pytest.mark.parametrize("writes", [0, 1, 2, 4])
-def test_no_space_for_a_footer_leaves_a_readable_segment(writes: int) -> None:
-    """The failing write may be the end mark, any part of the body, or the trailer."""
+@pytest.mark.parametrize("is_queued", [False, True])
+@pytest.mark.parametrize("writes", range(6))
+def test_footer_is_written_when_there_is_space_again(writes: int, is_queued: bool) -> None:
+    """Retention removes only sealed segments, so a missing footer would keep the disk full.
+
+    The failing write may be the end mark, any part of the body, or the trailer.
+    """
     owner = quick_owner()
     fill(owner)
-    before = owner.disk.writes[PARENT]
-    owner.scheduler.run_until(lambda: owner.disk.writes[PARENT] >= before + writes)
-    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)
-    owner.scheduler.run_until_idle()
+    owner.disk.write_delay_ms = lambda path: 10 * (is_queued and path == PARENT)
+    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC, times=100, after=writes)
+    owner.scheduler.advance(3_000)
     assert owner.log.state == "OPEN"
     assert owner.log.segments[0].state == "FULL"
-    assert not owner.sealed
-    # The range keeps working and rolls again.
+    # The range keeps working and rolls again. Snapshots need the sealed segments to have no gap.
     fill(owner)
-    idle(owner)
-    assert [segment.state for segment in owner.log.segments] == ["FULL", "SEALED", "WRITABLE"]
+    owner.scheduler.advance(3_000)
+    assert not owner.sealed
     for partition in range(3):
         owner.check_read(partition, 0, owner.log.partition(partition).high_watermark, 1 << 30)
-    owner.power_cut(1)
+    owner.disk.stop_failing()
+    idle(owner)
+    assert [segment.state for segment in owner.log.segments] == ["SEALED", "SEALED", "WRITABLE"]
+    owner.power_cut(1, keep="none")
     owner.recover()
-    # The next start writes the footer.
-    owner.scheduler.run_until_idle()
-    assert set(owner.sealed) == {1, 2}
 
 
-def test_no_space_for_a_queued_trailer_leaves_a_readable_segment() -> None:
+@pytest.mark.parametrize("writes", range(6))
+def test_next_start_writes_the_footer_that_had_no_space(writes: int) -> None:
     owner = quick_owner()
     fill(owner)
-    parent = owner.log.segments[0]
-    owner.scheduler.run_until(lambda: owner.log._sealer.state == "SEALING")
-    owner.disk.write_delay_ms = lambda path: 10 * (path == PARENT)
-    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)
-    owner.scheduler.run_until_idle()
-    assert (owner.log.state, parent.state) == ("OPEN", "FULL")
+    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC, times=100, after=writes)
     fill(owner)
-    idle(owner)
-    assert [segment.state for segment in owner.log.segments] == ["FULL", "SEALED", "WRITABLE"]
-    owner.check_read(0, 0, owner.log.partition(0).high_watermark, 1 << 30)
+    owner.scheduler.advance(3_000)
     owner.power_cut(1)
     owner.recover()
     owner.scheduler.run_until_idle()
@@ -277,7 +273,7 @@ def test_failed_write_at_the_switch_fails_the_range() -> None:
 def test_impossible_transitions_raise() -> None:
     owner = quick_owner()
     owner.log.close()
-    for part in (owner.log._sealer, owner.log._checkpointer):
+    for part in (owner.log._checkpointer,):
         with pytest.raises(ValueError, match="cannot become"):
             part.stop()
     with pytest.raises(ValueError, match="cannot become"):

@@ -570,9 +570,7 @@ def test_full_disk_at_a_start_leaves_the_footer_for_later() -> None:
     owner.recover()
     owner.disk.fail("write", segment_name(1), error=errno.ENOSPC)
     owner.append(0, b"goes on")
-    owner.scheduler.run_until_idle()
+    owner.scheduler.advance(100)
     assert (owner.log.state, owner.log.segments[0].state) == ("OPEN", "FULL")
-    owner.log.close()
-    owner.recover()
     owner.scheduler.run_until_idle()
     assert owner.log.segments[0].state == "SEALED"
