@@ -143,6 +143,8 @@ class ChainWriter(RangeChain, ABC):
         """That of the active segment."""
         self._check_at = 0
         """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
+        self._retry_roll_at = 0
+        """If a roll could not create its file, the position before which none is due."""
         self._log_lsn = 0
         """The flusher's position: the bytes written, plus one for each truncation."""
         self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
@@ -274,7 +276,8 @@ class ChainWriter(RangeChain, ABC):
         )
 
     def _activate(self, segment: Segment) -> None:
-        self._active, self._file, self._check_at = segment, segment.file(), 0
+        self._active, self._file = segment, segment.file()
+        self._check_at = self._retry_roll_at = 0
 
     def _roll_into(self, child: Segment, roll: Roll) -> None:
         """End the active segment, whose last entry is `roll`, and continue in `child`."""

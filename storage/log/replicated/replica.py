@@ -128,7 +128,6 @@ class RangeReplica(ChainWriter):
         self.has_committed_in_term = False
         """Whether this leader has committed in its term. Its high watermarks then cover those of earlier leaders."""
         self._leader: Leader | None = None
-        self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
         self._queue: dict[PartitionLog, list[Unwritten]] = {}
         """By partition, because writing a partition's batches next to each other makes index runs long."""
         self._closing = ClosingEntries()
@@ -171,8 +170,7 @@ class RangeReplica(ChainWriter):
     def reconfigure(self, config: LogConfig) -> None:
         """Apply new limits to subsequent appends and rolls."""
         self.config = config
-        self._roll_at = HEADER_BLOCK_BYTES + config.segment_bytes
-        self._check_at = 0
+        self._check_at = self._retry_roll_at = 0
 
     # Leading and following.
 
@@ -453,11 +451,11 @@ class RangeReplica(ChainWriter):
         """Capture a checkpoint and roll if they are due, and work out when to look again."""
         if not self._queue and self._state == "OPEN":
             self._capture_if_due()
-        segment = self._active
+        segment, config = self._active, self.config
         # No entry is smaller than GUARDED_BYTES.
-        room = min(
-            self._roll_at - segment.end, (self.config.max_index_entries - segment.runs) * GUARDED_BYTES
-        )
+        index_room = (config.max_index_entries - segment.runs) * GUARDED_BYTES
+        room = min(HEADER_BLOCK_BYTES + config.segment_bytes - segment.end, index_room)
+        room = max(room, self._retry_roll_at - segment.end)
         self._check_at = segment.end + min(room, self._bytes_to_checkpoint())
         if room <= 0 and not self._queue:
             self.roll()
@@ -493,13 +491,12 @@ class RangeReplica(ChainWriter):
         except OSError as error:
             if error.errno not in NO_SPACE and error.errno != errno.EMFILE:
                 raise
-            self._roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
+            self._retry_roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
         else:
             payload = encode_roll(roll)
             record = Uncommitted(None, 0, 0, control_entry_size(payload))
             self.appended_lsn += 1
             if self._submit([(record, payload, ROLL_FLAG, 0)], True):
-                self._roll_at = HEADER_BLOCK_BYTES + self.config.segment_bytes
                 self._roll_into(child, roll)
                 parent.file().drain()  # The child must never have entries while its parent lacks some.
                 # Only now, so that the flush that makes the roll durable also covers the child and its name.

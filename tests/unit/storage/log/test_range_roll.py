@@ -152,6 +152,17 @@ def test_no_space_for_a_child_postpones_the_roll(kind: str) -> None:
     owner.recover()
 
 
+def test_roll_of_a_full_index_is_not_retried_at_every_append() -> None:
+    """Each attempt flushes the directory on the event loop."""
+    owner = quick_owner(dataclasses.replace(SMALL, segment_bytes=1 << 20, max_index_entries=5))
+    owner.disk.fail("create", segment_name(2), error=errno.ENOSPC, times=100)
+    before = owner.disk.flushes[DIRECTORY]
+    for number in range(10):
+        owner.append(number % 3, b"x")
+        owner.scheduler.run_until_idle()
+    assert owner.disk.flushes[DIRECTORY] - before <= 2, "one attempt, and perhaps a checkpoint"
+
+
 @pytest.mark.parametrize(("kind", "path"), [("flush", segment_name(2)), ("flush_dir", DIRECTORY)])
 def test_child_that_cannot_be_flushed_fails_the_range(kind: str, path: str) -> None:
     owner = quick_owner()
