@@ -1,21 +1,15 @@
 """The writing phase of recovery: truncates torn tails, flushes what remains and removes orphan files.
 
-Bytes that are not known to be durable are rewritten before they are flushed. After a failed flush the kernel may mark
-unwritten pages as clean, and another flush would then succeed without writing them. A crash at any point is safe.
+Bytes that are not known to be durable are rewritten before they are flushed. A crash at any point is safe.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
 
-from storage.io.disk import Disk
 from storage.recovery.chain_scan import ChainScan, Found
 from storage.segment.files import remove_orphans
 from storage.segment.format import TRAILER_BYTES, CorruptLog
-from storage.segment.segment_file import Segment
-
-REWRITE_BYTES: Final = 4 << 20
 
 
 def repair(scan: ChainScan, durable_ends: Mapping[int, int], *, is_flushed: bool = False) -> None:
@@ -37,7 +31,7 @@ def repair(scan: ChainScan, durable_ends: Mapping[int, int], *, is_flushed: bool
     sealed = [found.segment for found in scan.found if found.segment.state == "SEALED"]
     for segment in sealed[-1:]:
         # The process may have been killed before it flushed the newest trailer. The rest was durable by then.
-        _rewrite(scan.disk, segment, segment.file_size - TRAILER_BYTES, segment.file_size)
+        segment.rewrite(segment.file_size - TRAILER_BYTES, segment.file_size)
     for found in unsealed:
         _cut(scan, found, found.segment.end if is_flushed else durable_ends.get(found.segment.segment_id, 0))
     listed = {(segment.segment_id, segment.generation) for segment in scan.segments}
@@ -60,16 +54,5 @@ def _cut(scan: ChainScan, found: Found, durable_end: int) -> None:
         segment.allocated = segment.end
     known = max(found.own_claim, durable_end)
     if changed or known < segment.end:
-        _rewrite(scan.disk, segment, known, segment.end)
+        segment.rewrite(known, segment.end)
     segment.durable_end = segment.end
-
-
-def _rewrite(disk: Disk, segment: Segment, start: int, end: int) -> None:
-    """Rewrite a byte range unchanged, to mark its pages dirty, and flush the file."""
-    file = disk.open(segment.path)
-    try:
-        for at in range(start, end, REWRITE_BYTES):
-            file.pwritev((file.pread(min(REWRITE_BYTES, end - at), at),), at)
-        file.flush()
-    finally:
-        file.close()

@@ -7,6 +7,7 @@ zeros. A sealed segment is never appended to, and a footer is trusted only if it
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Iterator, Mapping
+from contextlib import closing
 from typing import Any, Final, Literal
 
 import msgpack
@@ -33,6 +34,8 @@ from storage.segment.format import (
 from storage.segment.index import BYTES_PER_RUN, OffsetIndex
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import BYTES_PER_POSITION, Numbering
+
+REWRITE_BYTES: Final = 4 << 20
 
 State = Literal["WRITABLE", "FULL", "SEALED"]
 
@@ -339,6 +342,16 @@ class Segment:
         self.reserve(position + 1, config)
         file.flush()
         self.durable_end = min(self.durable_end, position)
+
+    def rewrite(self, start: int, end: int) -> None:
+        """Write a byte range again, unchanged, and block until the file is durable. Raises OSError.
+
+        After a failed flush the kernel may mark unwritten pages as clean. A flush alone would not write them.
+        """
+        with closing(self._disk.open(self.path)) as file:
+            for at in range(start, end, REWRITE_BYTES):
+                file.pwritev((file.pread(min(REWRITE_BYTES, end - at), at),), at)
+            file.flush()
 
     # Sealing.
 

@@ -555,8 +555,13 @@ class ChainWriter(RangeChain, ABC):
         if self.is_behind:
             self._file.drain()
         for segment in self._unsealed:
-            if segment.durable_end < segment.end:
+            if segment.durable_end >= segment.end:
+                continue
+            if self._round is None:
                 segment.file().flush()
+            else:
+                # The flush in flight may have failed, and the kernel reports that only once.
+                segment.rewrite(segment.durable_end, segment.end)
         if not all(segment.durable_end for segment in self._unsealed):
             # The name of a new segment becomes durable with its first bytes.
             self._disk.flush_dir(self.directory)

@@ -8,10 +8,11 @@ from collections.abc import Iterable
 
 import pytest
 
+from storage.io.disk import File, FlushDone
 from storage.segment.files import delete_files
 from storage.segment.format import segment_name
 from storage.segment.layout import Appended, LogConfig
-from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, make_batch
+from tests.unit.storage.range_model import DIRECTORY, SMALL, Owner, make_batch, quick_owner
 from wire.errors import ErrorCode, KafkaError
 
 PATH = f"{DIRECTORY}/{segment_name(1)}"
@@ -337,3 +338,23 @@ def test_creation_that_fails_leaves_nothing_behind() -> None:
         assert owner.disk.list("topics") in ([], ["first"])
         assert owner.disk.list(DIRECTORY) == []
         assert not owner.disk.open_files
+
+
+def test_close_does_not_trust_a_flush_behind_one_that_may_have_failed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The kernel reports a failure once and marks the pages as clean, so the second flush would write nothing."""
+    owner = quick_owner()
+
+    def fail_unreported(file: File, done: FlushDone) -> None:
+        owner.disk.fail("flush")
+        with pytest.raises(OSError, match="Input/output"):
+            file.flush()
+
+    monkeypatch.setattr(owner.disk, "start_flush", fail_unreported)
+    owner.append(0, b"x")
+    owner.log.request_flush()
+    owner.scheduler.run_ready()
+    owner.log.close()
+    owner.power_cut(0, keep="none")
+    assert owner.open().partition(0).end_offset == 1
