@@ -156,6 +156,11 @@ class Disk(Protocol):
         ...
 
 
+def join(directory: str, name: str) -> str:
+    """Return the path of `name` in `directory`, which is "" for the disk's root."""
+    return f"{directory}/{name}" if directory else name
+
+
 def load_ends(disk: Disk, path: str, done: Callable[[], None]) -> None:
     """Call `done`, possibly at once, when a file's first `HEAD_BYTES` and last `TAIL_BYTES` are in the page cache.
 

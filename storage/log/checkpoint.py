@@ -12,7 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 
 from crc32c import crc32c
 
-from storage.io.disk import Disk, File
+from storage.io.disk import Disk, File, join
 from storage.io.small_files import read_file, write_anew
 from storage.log.partition import PartitionLog
 from storage.segment.format import TEMPORARY_SUFFIX, checkpoint_name, decode_checkpoint, encode_checkpoint
@@ -67,7 +67,7 @@ def capture(
 
 def load(disk: Disk, directory: str, segment: Segment) -> Checkpoint | None:
     """Return the segment's checkpoint, or None if it has no usable one."""
-    path = f"{directory}/{checkpoint_name(segment.segment_id)}"
+    path = join(directory, checkpoint_name(segment.segment_id))
     body = decode_checkpoint(read_file(disk, path) or b"", segment.salt)
     if body is None:
         return None

@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.log import checkpoint
 from storage.log.partition import PartitionLog
 from storage.log.replicated import ancestry
@@ -167,7 +167,7 @@ class ChainScan:
                 )
 
     def _is_there(self, one: Ancestor) -> bool:
-        return self.disk.exists(f"{self.directory}/{one.name}" if self.directory else one.name)
+        return self.disk.exists(join(self.directory, one.name))
 
     def _opened(self, one: Ancestor) -> Segment:
         """Open an ancestor, restricted to this range's partitions. Raises CorruptLog or OSError."""

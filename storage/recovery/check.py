@@ -11,7 +11,7 @@ from collections.abc import Container, Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.recovery.check_replica import Judged, ancestor_ids, any_header, judge
 from storage.recovery.check_sidecar import SidecarCheck
 from storage.segment.cache import SegmentCache
@@ -102,7 +102,7 @@ def _folders(disk: Disk, directory: str) -> Iterator[tuple[str, list[str]]]:
     below = []
     for name in disk.list(directory):
         parsed = parse_name(name)
-        path = f"{directory}/{name}" if directory else name
+        path = join(directory, name)
         if parsed is None:
             below.append(path)
         elif parsed.suffix == SEGMENT_SUFFIX:
@@ -125,7 +125,7 @@ def _check_file(
     sidecars: list[Finding],
 ) -> None:
     """Append the segment's finding to `found`, and any problem with its sidecar to `sidecars`."""
-    path = f"{folder}/{name}" if folder else name
+    path = join(folder, name)
     parsed = parse_name(name)
     assert parsed is not None
     try:
@@ -160,7 +160,7 @@ def _left_over(disk: Disk, folder: str, segments: list[str]) -> Iterator[Finding
     for name in disk.list(folder):
         parsed = parse_name(name)
         if parsed is not None and parsed.suffix == SIDECAR_SUFFIX and name not in known:
-            path = f"{folder}/{name}" if folder else name
+            path = join(folder, name)
             yield Finding(path, "left over", 0, "its segment is gone", 0, True, _size(disk, path))
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import named_chain
 from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
@@ -43,7 +43,7 @@ def any_header(disk: Disk, folder: str) -> HeaderBlock | None:
         parsed = parse_name(name)
         if parsed is None or parsed.suffix != SEGMENT_SUFFIX:
             continue
-        file = disk.open_readonly(f"{folder}/{name}" if folder else name)
+        file = disk.open_readonly(join(folder, name))
         try:
             header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
         except CorruptLog:

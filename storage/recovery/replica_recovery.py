@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.log.partition import PartitionLog
 from storage.log.replicated.chain_writer import Recovered, make_child
 from storage.log.replicated.compacted_names import generation_of, read_names
@@ -162,7 +162,7 @@ class ReplicaRecovery(ChainScan):
                 continue
             if parsed.generation != generation_of(self.names, parsed.segment_id):
                 continue  # left by an interrupted compaction, or replaced by one
-            file = self.disk.open_readonly(f"{self.directory}/{name}" if self.directory else name)
+            file = self.disk.open_readonly(join(self.directory, name))
             try:
                 header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
                 headers[header.segment_id] = header

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 import msgpack
 from crc32c import crc32c
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.io.small_files import read_file
 from storage.segment.format import LOG_STARTS_NAME, CorruptLog, UnknownFormat
 
@@ -66,7 +66,7 @@ def decode_log_starts(data: bytes, path: str) -> LogStarts:
 
 
 def log_starts_path(directory: str) -> str:
-    return f"{directory}/{LOG_STARTS_NAME}" if directory else LOG_STARTS_NAME
+    return join(directory, LOG_STARTS_NAME)
 
 
 def read_log_starts(disk: Disk, directory: str) -> LogStarts | None:

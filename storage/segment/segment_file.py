@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 import msgpack
 from crc32c import crc32c
 
-from storage.io.disk import Disk, File
+from storage.io.disk import Disk, File, join
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     GUARDED_BYTES,
@@ -207,7 +207,7 @@ class Segment:
             OSError: Reading failed.
         """
         name = segment_name(segment_id, generation)
-        path = f"{directory}/{name}" if directory else name
+        path = join(directory, name)
         try:
             segment = cls.open_path(disk, path, cache, readonly=readonly)
         except FileNotFoundError:

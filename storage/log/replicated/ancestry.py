@@ -30,7 +30,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 
-from storage.io.disk import Disk, File
+from storage.io.disk import Disk, File, join
 from storage.io.small_files import read_file, then, with_crc, without_crc
 from storage.log.replicated.compacted_names import (
     Compacted,
@@ -243,7 +243,7 @@ def is_whole(disk: Disk, directory: str) -> bool:
 
 def read(disk: Disk, directory: str) -> Ancestry:
     """Read a range's ancestry, which is `NONE` without an `ancestors` file. Raises CorruptLog or OSError."""
-    path = f"{directory}/{ANCESTORS_NAME}" if directory else ANCESTORS_NAME
+    path = join(directory, ANCESTORS_NAME)
     data = read_file(disk, path)
     return Ancestry.unpacked(data, path) if data is not None else NONE
 

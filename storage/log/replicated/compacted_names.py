@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import msgpack
 
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.io.small_files import read_file, replace_file, then, with_crc, without_crc, write_anew
 from storage.segment.format import COMPACTED_NAME, TEMPORARY_SUFFIX, CorruptLog, unpack
 
@@ -78,7 +78,7 @@ def packed(content: Any) -> bytes:
 
 def read_checked(disk: Disk, directory: str, name: str) -> Any:
     """Decode a file written with `packed`, or return None if it does not exist. Raises CorruptLog or OSError."""
-    path = f"{directory}/{name}" if directory else name
+    path = join(directory, name)
     data = read_file(disk, path)
     if data is None:
         return None

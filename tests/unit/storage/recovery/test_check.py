@@ -2,9 +2,11 @@ from __future__ import annotations
 
 import dataclasses
 import errno
+from pathlib import Path
 
 import pytest
 
+from storage.io.real_disk import RealDisk
 from storage.recovery.check import Finding, check_directory
 from storage.segment.format import GUARDED_BYTES, HEADER_BLOCK_BYTES, segment_name
 from storage.segment.scan import Scanner
@@ -157,3 +159,14 @@ def test_unreadable_file_is_an_error() -> None:
     owner.disk.fail("read", error=errno.EIO)
     with pytest.raises(OSError, match="Input/output"):
         check_directory(owner.disk)
+
+
+def test_checkpoint_counts_when_the_range_directory_itself_is_checked(tmp_path: Path) -> None:
+    owner = quick_owner()
+    fill(owner, lambda: owner.log.active.end > HEADER_BLOCK_BYTES + owner.config.checkpoint_bytes)
+    owner.scheduler.run_until_idle()
+    for name in owner.disk.list(DIRECTORY):
+        data = owner.disk.content(f"{DIRECTORY}/{name}")
+        (tmp_path / name).write_bytes(data[:HEADER_BLOCK_BYTES] if name.endswith(".seg") else data)
+    findings = check_directory(RealDisk(tmp_path, lambda callback, *args: None))
+    assert "was durable up to" in findings[0].detail
