@@ -72,8 +72,12 @@ class SinkOffsets:
         fingerprint: str,
         *,
         max_timeout_ms: int,
+        owner: str,
     ) -> None:
-        """Like `MultiProducerTransactions.commit`, together with `offsets` by consumer group."""
+        """Like `MultiProducerTransactions.commit`, together with `offsets` by consumer group.
+
+        The added member counts towards the limits of the principal `owner`.
+        """
         batches = self._coordinator.multi_producer
 
         async def run() -> None:
@@ -84,8 +88,8 @@ class SinkOffsets:
                 chosen = list(winners)
                 generation = await _result(partial(batches.check_commit, sink, batch, attempt, winners))
                 if generation is not None:
-                    timeout_ms = min(TIMEOUT_MS, max_timeout_ms)
-                    chosen.append(await self._vote(sink, batch, attempt, generation, timeout_ms, offsets))
+                    init = InitRequest(sink + OFFSETS_MEMBER, min(TIMEOUT_MS, max_timeout_ms), owner=owner)
+                    chosen.append(await self._vote(sink, batch, attempt, generation, init, offsets))
                 outcome: GroupOutcome = await _result(
                     lambda done: batches.commit(sink, batch, attempt, chosen, done, fingerprint)
                 )
@@ -105,13 +109,13 @@ class SinkOffsets:
         batch: int,
         attempt: str,
         generation: int,
-        timeout_ms: int,
+        init: InitRequest,
         offsets: Mapping[str, Offsets],
     ) -> Winner:
         """Run the member's transaction up to its vote. Raises a KafkaError for the client."""
-        coordinator, name = self._coordinator, sink + OFFSETS_MEMBER
-        identity: Identity = await _result(partial(coordinator.init_producer, InitRequest(name, timeout_ms)))
-        member = name, identity.producer_id, identity.epoch
+        coordinator, timeout_ms = self._coordinator, init.timeout_ms
+        identity: Identity = await _result(partial(coordinator.init_producer, init))
+        member = init.name, identity.producer_id, identity.epoch
         try:
             enlist = coordinator.multi_producer.enlist
             enlisted = await _result(partial(enlist, sink, batch, attempt, generation, timeout_ms, member))

@@ -25,6 +25,11 @@ class Caller(NamedTuple):
         """The principal without its type: the name that quotas use."""
         return self.principal.partition(":")[2]
 
+    @property
+    def owner(self) -> str:
+        """The name that the limits per principal use. Empty if the client did not authenticate."""
+        return "" if self.principal == ANONYMOUS else self.principal
+
 
 def is_valid_user_name(name: str) -> bool:
     """Whether a client may authenticate under this name. `*` would read as the wildcard in ACLs."""

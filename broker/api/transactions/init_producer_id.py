@@ -6,7 +6,6 @@ from functools import partial
 
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
-from broker.security.caller import ANONYMOUS
 from txn.core.identities import Identity, InitRequest, check_identity, refusals
 from txn.core.node import ProducerIdSource
 from wire.codec.building import to_ms
@@ -27,7 +26,7 @@ def handle(node: CoordinatorShard, call: Call, request: InitProducerIdRequest) -
             *_identity(request),
             two_phase=getattr(request, "enable2_pc", False),
             keep_prepared=getattr(request, "keep_prepared_txn", False),
-            owner=_owner(call),
+            owner=call.caller.owner,
         ),
         partial(_answer, call),
     )
@@ -38,7 +37,7 @@ def handle_idempotent(ids: ProducerIdSource, call: Call, request: InitProducerId
     with refusals(partial(_answer, call)):
         check_identity(*_identity(request))
         if ids.is_available:
-            _answer(call, Identity(ids.take(_owner(call)), 0))
+            _answer(call, Identity(ids.take(call.caller.owner), 0))
         else:
             ids.when_available(
                 lambda error: handle_idempotent(ids, call, request) if error is None else _answer(call, error)
@@ -47,10 +46,6 @@ def handle_idempotent(ids: ProducerIdSource, call: Call, request: InitProducerId
 
 def _identity(request: InitProducerIdRequest) -> tuple[int, int]:
     return getattr(request, "producer_id", -1), getattr(request, "producer_epoch", -1)
-
-
-def _owner(call: Call) -> str:
-    return "" if call.caller.principal == ANONYMOUS else call.caller.principal
 
 
 def _answer(call: Call, result: Identity | KafkaError) -> None:

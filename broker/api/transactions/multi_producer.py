@@ -50,6 +50,7 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
                 reply,
                 request.fingerprint,
                 max_timeout_ms=node.config.transaction_max_timeout_ms,
+                owner=call.caller.owner,
             )
         case messages.Commit():
             groups.commit(*at, list(map(_winner, request.members)), reply, request.fingerprint)

@@ -8,6 +8,7 @@ from broker.config.broker_config import Limits
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind, Quotas
 from tests.support.sim.node import batch
 from tests.unit.broker.security.world import World
+from wire.admin.multi_producer import Commit, Offset
 from wire.apis import ApiKey
 from wire.codec import to_ms
 from wire.errors import ErrorCode
@@ -141,3 +142,15 @@ def test_new_producer_ids_are_limited_per_principal(nodes):
     if nodes == 1:
         world.scheduler.fast_forward(3_600_000)
         assert not init("alice")
+
+
+def test_the_member_that_commits_the_offsets_of_a_sink_counts_towards_the_limit():
+    world = World(security=OPEN, limits=Limits(producer_ids_per_principal=2))
+    world.create_topics("t")
+
+    def commit(user, sink):
+        request = Commit(sink=sink, members=(), offsets=(Offset("g", "t", 0, 0),))
+        return world.client(user).ask_private(ApiKey.SEALOG_MULTI_PRODUCER, request).error_code
+
+    assert not any([commit("alice", "a"), commit("alice", "b"), commit("bob", "c")])
+    assert commit("alice", "d") is ErrorCode.policy_violation
