@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from typing import Protocol
 
-from broker.config.listeners import join_address
+from msgspec.structs import replace
+
+from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.coordinator.manager import ShardManager
-from broker.metadata.cluster_view import METADATA, RangeStatus, range_name
+from broker.metadata.cluster_view import METADATA, RangeStatus, on_listener, range_name
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.monitoring.problems import Finding, Kind
 from broker.replicas.integrity.rebuild import RebuildDriver
@@ -200,6 +202,14 @@ def describe_nodes(view: RangesView, registry: NodeRegistry) -> list[Member]:
         for number, one in sorted(nodes.items())
         if one.node_state is not NodeState.REMOVED
     ]
+
+
+def nodes_on_listener(nodes: Sequence[Member], view: RangesView, listener: str) -> tuple[Member, ...]:
+    """The members as a client of this listener reaches them. Their records hold the default listener's addresses."""
+    if listener == DEFAULT_LISTENER:
+        return tuple(nodes)
+    addresses = {one.id: join_address(one.host, one.port) for one in on_listener(view.brokers(), listener)}
+    return tuple(replace(one, address=addresses.get(one.id, "")) for one in nodes)
 
 
 def describe_range(one: RangeStatus) -> Range:

@@ -7,11 +7,10 @@ from dataclasses import replace
 
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.admin.hidden_names import shown_range
-from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.controller.controller import Controller
-from broker.health.probe import default_records, describe_nodes, describe_range
+from broker.health.probe import default_records, describe_nodes, describe_range, nodes_on_listener
 from broker.metadata import node_registry
-from broker.metadata.cluster_view import RangeStatus, on_listener
+from broker.metadata.cluster_view import RangeStatus
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import Policy
 from broker.metadata.placement_forecast import forecast
@@ -112,17 +111,11 @@ def _status(node: Controller, view: RangesView, call: Call) -> messages.Response
     listener, ranges = call.caller.listener, _shown_ranges(node, call)
     registry = NodeRegistry(node.store, node.scheduler.now_ms)
     nodes = default_records(view) | registry.all()
-    if listener != DEFAULT_LISTENER:
-        # The records hold the default listener's addresses, which this client may be unable to use.
-        addresses = {
-            one.id: join_address(one.host, one.port) for one in on_listener(view.brokers(), listener)
-        }
-        nodes = {number: replace(one, address=addresses.get(number, "")) for number, one in nodes.items()}
     return messages.Response(
         cluster_id=node.cluster_id,
         node_id=view.node_id,
         controller=view.controller(),
-        nodes=tuple(describe_nodes(view, registry)),
+        nodes=nodes_on_listener(describe_nodes(view, registry), view, listener),
         ranges=tuple(describe_range(one) for one in ranges),
         plan=_plan(node, ranges, nodes),
     )

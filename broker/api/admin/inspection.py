@@ -10,6 +10,7 @@ from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import MonitoredContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.data.remote_search import search_remote_log
+from broker.health.probe import nodes_on_listener
 from broker.net.call import Call, Steps, stepwise
 from wire.admin import inspection
 from wire.errors import ErrorCode, KafkaError
@@ -21,9 +22,9 @@ MAX_ABORTED_RANGES = 10_000
 def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> Steps[None]:
     match request:
         case inspection.DescribeNode():
-            response = inspection.Response(
-                node=shown_status(node.monitor.describe_node(), call.visibility, node.topics)
-            )
+            status = shown_status(node.monitor.describe_node(), call.visibility, node.topics)
+            nodes = nodes_on_listener(status.nodes, node.cluster, call.caller.listener)
+            response = inspection.Response(node=replace(status, nodes=nodes))
         case inspection.DescribeTransactions() if (
             node.shards.manager.is_loading or not node.shards.manager.all_have_leaders
         ):

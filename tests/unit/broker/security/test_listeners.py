@@ -6,7 +6,11 @@ import pytest
 
 from broker.config.broker_config import ConfigError, Limits, listeners_of, load
 from broker.net.connection_limits import ConnectionLimits
+from broker.security.caller import Caller
 from broker.security.tls import PrincipalMapper
+from tests.unit.broker.security.world import Client, World
+from wire.admin import cluster, inspection
+from wire.apis import ApiKey
 from wire.client import ClientSecurity, read_properties
 
 
@@ -103,3 +107,19 @@ def test_java_and_librdkafka_properties_mean_the_same(tmp_path):
     assert "cr;et" not in repr(security)
     with pytest.raises(ValueError, match="PEM"):
         ClientSecurity.from_properties({"ssl.truststore.location": "trust.jks"})
+
+
+def test_reports_on_the_cluster_give_the_addresses_of_the_callers_listener():
+    """`sealog cluster status` connects to these addresses, and reports a node that does not answer as unreachable."""
+    world = World(3)
+    for node_id, member in world.sim.members.items():
+        member.other_listeners["outside"] = f"outside-{node_id}", 9093
+    world.scheduler.advance(2_000)
+    caller = Caller("User:admin", "10.0.0.7", "outside")
+    client = Client(world.sim.controller().node, world.scheduler, caller=caller)
+    expected = {node_id: f"outside-{node_id}:9093" for node_id in world.sim.members}
+    for report in (
+        client.ask_private(ApiKey.SEALOG_INSPECT, inspection.DescribeNode()).node,
+        client.ask_private(ApiKey.SEALOG_CLUSTER, cluster.Status()),
+    ):
+        assert {one.id: one.address for one in report.nodes} == expected
