@@ -105,8 +105,8 @@ def _member(text: str) -> Member:
 
 
 def _outcome(response: Response, word: str) -> str:
-    if response.repeated and response.members:
-        return (
-            f"batch {response.batch} was done before: attempt {response.attempt}, {response.members} members"
-        )
+    if response.repeated:
+        # Without members, the response does not tell a committed batch from an attempt that is unknown or aborted.
+        state = f"was committed with {response.members} members" if response.members else "is not open"
+        return f"nothing was changed: attempt {response.attempt} at batch {response.batch} {state}"
     return f"batch {response.batch}, attempt {response.attempt}: {word}, {response.members} members"

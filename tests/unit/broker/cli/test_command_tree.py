@@ -65,6 +65,13 @@ def test_json_output_is_one_document(tmp_path):
         assert json.loads(run(f"{line} --json", "password\n").stdout), line
 
 
+def test_abort_of_a_committed_batch_without_members_does_not_claim_to_discard_it(tmp_path):
+    with BrokerProcess(tmp_path / "data") as broker:
+        assert "committed" in run(f"multi-producer commit s 3 a -y -b {broker.address}").output
+        output = run(f"multi-producer abort s 3 a -y -b {broker.address}").output
+    assert output.startswith("nothing was changed")
+
+
 @pytest.mark.parametrize("line", ["layout t", "acl list", "cluster drain 1", "multi-producer describe s"])
 def test_an_unreachable_broker_is_exit_code_3(line):
     assert run(f"{line} -b 127.0.0.1:{free_port()}").exit_code == 3
