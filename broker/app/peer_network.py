@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from broker.app.cluster_node import ClusterNode
-from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
+from broker.config.broker_config import BrokerConfig, parse_peers
 from broker.config.listeners import is_loopback
+from broker.config.sources import ConfigError
 from broker.net.forwarding_client import LeaderRelay
 from broker.net.server import Server
 from broker.security.tls import TlsContext

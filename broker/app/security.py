@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from logging.handlers import RotatingFileHandler
 from typing import Final, Protocol
 
-from broker.config.broker_config import BrokerConfig, ConfigError, listeners_of
+from broker.config.broker_config import BrokerConfig, listeners_of
 from broker.config.listeners import (
     DEFAULT_LISTENER,
     Address,
@@ -23,6 +23,7 @@ from broker.config.listeners import (
     is_wildcard,
     join_address,
 )
+from broker.config.sources import ConfigError
 from broker.net.listener import ListenerSecurity
 from broker.net.server import Server
 from broker.security.access import AccessControl

@@ -25,7 +25,8 @@ from broker.app.observability import Observability
 from broker.app.remote_workers import DEFAULT_DIRECTORY, RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.app.single_broker import when_serving
-from broker.config.broker_config import BrokerConfig, ConfigError, parse_peers
+from broker.config.broker_config import BrokerConfig, parse_peers
+from broker.config.sources import ConfigError
 from broker.http.listener import bind
 from broker.metadata.data_directory import claim
 from broker.net.server import Server, descriptors_for_broker, raise_open_file_limit

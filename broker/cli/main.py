@@ -11,7 +11,7 @@ import click
 
 from broker.cli.lean_imports import avoid_unused_imports
 from broker.cli.settings import settings_from, settings_options, warn_of_misspelled_variables
-from broker.config.broker_config import ConfigError
+from broker.config.sources import ConfigError
 
 LAZY_COMMANDS = {
     "acl": ("broker.cli.security.acls", "acl"),

@@ -13,9 +13,9 @@ from typing import Any, Final
 import click
 import msgspec
 
-from broker.config.broker_config import BrokerConfig, ConfigError, read_settings, validated
+from broker.config.broker_config import BrokerConfig, read_settings, validated
 from broker.config.security_config import HIDDEN, without_credentials
-from broker.config.sources import DEFAULT, PREFIX, Name, Settings, variables
+from broker.config.sources import DEFAULT, PREFIX, ConfigError, Name, Settings, variables
 
 OTHER_VARIABLES: Final = frozenset(
     {"SEALOG_CONFIG", "SEALOG_CLUSTER_SECRET", "SEALOG_BOOTSTRAP_SERVER", "SEALOG_COMMAND_CONFIG"}

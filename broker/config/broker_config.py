@@ -5,7 +5,8 @@ Names follow Kafka's broker settings where the meaning is the same. Sizes are in
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Annotated, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ from msgspec import Meta
 
 from broker.config.listeners import Listener, resolve_listeners, split_address
 from broker.config.security_config import ListenerConfig, SecurityConfig
-from broker.config.sources import DEFAULT, SettingError, Settings
+from broker.config.sources import DEFAULT, ConfigError, Settings
 from storage.tiered.urls import check_url
 
 Positive = Annotated[int, Meta(ge=1)]
@@ -21,10 +22,6 @@ NotNegative = Annotated[int, Meta(ge=0)]
 
 MIB = 1024 * 1024
 DEFAULT_ADMIN_LISTEN = "127.0.0.1:9644"
-
-
-class ConfigError(Exception):
-    """The configuration is invalid. The message names the setting and, where it is known, its source."""
 
 
 class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -256,97 +253,68 @@ def read_settings(
         ConfigError: The file cannot be read, a name is unknown, or a value cannot be parsed.
     """
     settings = Settings(BrokerConfig)
-    try:
-        if path is not None:
-            settings.add_file(path)
-        settings.add_environment(environment)
-        settings.add_assignments(assignments)
-        for name, text, flag in flags:
-            settings.add_text((name,), text, flag)
-    except SettingError as error:
-        raise ConfigError(str(error)) from error
+    if path is not None:
+        settings.add_file(path)
+    settings.add_environment(environment)
+    settings.add_assignments(assignments)
+    for name, text, flag in flags:
+        settings.add_text((name,), text, flag)
     return settings
 
 
 def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
     """Build the configuration, and check the settings against each other. Reads no files. Raises ConfigError."""
-    try:
-        config = settings.build()
-    except SettingError as error:
-        raise ConfigError(str(error)) from error
+    config = settings.build()
 
-    def invalid(problem: object, *names: str) -> ConfigError:
-        given = [f"{name} from {source}" for name in names if (source := settings.source((name,))) != DEFAULT]
-        return ConfigError(f"{problem} ({', '.join(given)})" if given else str(problem))
+    @contextmanager
+    def checking(*names: str) -> Iterator[None]:
+        """Turn a ValueError into a ConfigError that says where these settings come from."""
+        try:
+            yield
+        except ValueError as error:
+            given = [
+                f"{name} from {source}" for name in names if (source := settings.source((name,))) != DEFAULT
+            ]
+            raise ConfigError(f"{error} ({', '.join(given)})" if given else str(error)) from error
 
     timing = "group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms"
-    if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
-        raise invalid(" must be below ".join(timing), *timing)
-    try:
+    with checking(*timing):
+        if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
+            raise ValueError(" must be below ".join(timing))
+    with checking("listen", "advertised_listener", "listeners"):
         listeners_of(config)
-    except ConfigError as error:
-        raise invalid(error, "listen", "advertised_listener", "listeners") from error
-    try:
+    with checking("admin_listen"):
         if config.admin_listen not in (None, "off"):
-            parse_address(config.admin_listen)
-    except ConfigError as error:
-        raise invalid(error, "admin_listen") from error
+            split_address(config.admin_listen)
     try:
         check_url(config.remote_storage.url)
     except ValueError as error:
         raise ConfigError(f"remote_storage.url: {error}") from error
-    try:
+    with checking("peers"):
         peers = parse_peers(config.peers)
-    except ConfigError as error:
-        raise invalid(error, "peers") from error
-    if peers and config.node_id not in peers:
-        raise invalid(f"node {config.node_id} is not among the peers {sorted(peers)}", "node_id", "peers")
+    with checking("node_id", "peers"):
+        if peers and config.node_id not in peers:
+            raise ValueError(f"node {config.node_id} is not among the peers {sorted(peers)}")
     return config
 
 
-def load(path: str | None, **overrides: object) -> BrokerConfig:
-    """Return the configuration in a TOML file, if any, with `overrides` and without the environment.
-
-    Raises:
-        ConfigError: The file cannot be read, or a name or value is invalid.
-    """
-    settings = read_settings(path, {})
-    try:
-        for name, value in overrides.items():
-            settings.add((name,), value, "argument")
-    except SettingError as error:
-        raise ConfigError(str(error)) from error
-    return validated(settings)
-
-
 def listeners_of(config: BrokerConfig) -> list[Listener]:
-    """All listeners, the default one first. Raises ConfigError."""
-    try:
-        return resolve_listeners(config.listen, config.advertised_listener, config.security, config.listeners)
-    except ValueError as error:
-        raise ConfigError(str(error)) from error
+    """All listeners, the default one first. Raises ValueError unless `config` was validated."""
+    return resolve_listeners(config.listen, config.advertised_listener, config.security, config.listeners)
 
 
 def parse_peers(peers: Iterable[str]) -> dict[int, tuple[str, int]]:
     """Parse "id@host:port" entries into {id: (host, port)}.
 
     Raises:
-        ConfigError: An entry is malformed, or an id appears twice.
+        ValueError: An entry is malformed, or an id appears twice.
     """
     found: dict[int, tuple[str, int]] = {}
     for peer in peers:
         number, at, address = peer.strip().replace("=", "@", 1).partition("@")
         if not at or not number.isdigit():
-            raise ConfigError(f"{peer!r} is not ID@HOST:PORT")
+            raise ValueError(f"{peer!r} is not ID@HOST:PORT")
         if int(number) in found:
-            raise ConfigError(f"node {number} is named twice among the peers")
-        found[int(number)] = parse_address(address)
+            raise ValueError(f"node {number} is named twice among the peers")
+        found[int(number)] = split_address(address)
     return found
-
-
-def parse_address(address: str) -> tuple[str, int]:
-    """Parse "host:port". An IPv6 host must be in brackets. Raises ConfigError."""
-    try:
-        return split_address(address)
-    except ValueError as error:
-        raise ConfigError(str(error)) from error

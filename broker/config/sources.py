@@ -30,8 +30,8 @@ _ERROR_LOCATION: Final = re.compile(r"(.*) - at `\$\.([\w.]+)(.*)`", re.DOTALL)
 S = TypeVar("S", bound=msgspec.Struct)
 
 
-class SettingError(ValueError):
-    """A name or a value is invalid. The message starts with its source: a file, a variable or a flag."""
+class ConfigError(Exception):
+    """The configuration is invalid. The message names the setting and, where it is known, its source."""
 
 
 def variable_name(name: Name) -> str:
@@ -92,7 +92,7 @@ def _parse(text: str, kind: types.Type) -> object:
 class Settings(Generic[S]):
     """The values given for `struct`. A later value replaces an earlier one, and tables are merged key by key.
 
-    Every method that adds values raises SettingError for an unknown name or for text of the wrong type.
+    Every method that adds values raises ConfigError for an unknown name or for text of the wrong type.
     """
 
     def __init__(self, struct: type[S]) -> None:
@@ -105,7 +105,7 @@ class Settings(Generic[S]):
         try:
             values = tomllib.loads(Path(path).read_text(encoding="utf-8"))
         except (OSError, ValueError) as error:
-            raise SettingError(f"{path}: {error}") from error
+            raise ConfigError(f"{path}: {error}") from error
         for key, value in values.items():
             self.add((key,), value, path)
 
@@ -120,7 +120,7 @@ class Settings(Generic[S]):
         for assignment in assignments:
             dotted, equals, text = assignment.partition("=")
             if not equals:
-                raise SettingError(f"--set {dotted}: expected NAME=VALUE")
+                raise ConfigError(f"--set {dotted}: expected NAME=VALUE")
             self.add_text(tuple(dotted.strip().split(".")), text, "--set")
 
     def add_text(self, name: Name, text: str, source: str) -> None:
@@ -129,14 +129,14 @@ class Settings(Generic[S]):
         try:
             value = _parse(text, kind)
         except ValueError as error:
-            raise SettingError(f"{source}: {'.'.join(name)}: {error}") from None
+            raise ConfigError(f"{source}: {'.'.join(name)}: {error}") from None
         self.add(name, value, source)
 
     def add(self, name: Name, value: object, source: str) -> None:
         """Add a decoded value. `build` checks its type and its range."""
         is_table = isinstance(self._type_of(name, source), types.StructType | types.DictType)
         if is_table and not isinstance(value, Mapping):
-            raise SettingError(f"{source}: {'.'.join(name)}: expected a table")
+            raise ConfigError(f"{source}: {'.'.join(name)}: expected a table")
         table = self._values
         for key in name[:-1]:
             table = table.setdefault(key, {})
@@ -161,7 +161,7 @@ class Settings(Generic[S]):
                 hint = "".join(
                     f"; did you mean {one}?" for one in difflib.get_close_matches(dotted, known, 1, 0.7)
                 )
-                raise SettingError(f"{source}: unknown setting {dotted}{hint}")
+                raise ConfigError(f"{source}: unknown setting {dotted}{hint}")
             kind = _without_none(fields[key])
         return kind
 
@@ -173,14 +173,14 @@ class Settings(Generic[S]):
         """Return the struct, with defaults for all that was not given.
 
         Raises:
-            SettingError: A value has the wrong type or is out of range, or a table lacks a required setting.
+            ConfigError: A value has the wrong type or is out of range, or a table lacks a required setting.
         """
         try:
             return msgspec.convert(self._values, self._struct)
         except msgspec.ValidationError as error:
             located = _ERROR_LOCATION.fullmatch(str(error))
             if located is None:
-                raise SettingError(str(error)) from error
+                raise ConfigError(str(error)) from error
             problem, dotted, rest = located.groups()
             name = tuple(dotted.split("."))
             # The error may concern a table, whose values can come from several sources.
@@ -189,4 +189,4 @@ class Settings(Generic[S]):
             )
             if not rest and isinstance(kind := self._type_of(name, ""), types.LiteralType):
                 problem = f"expected one of {', '.join(map(str, kind.values))}"
-            raise SettingError(f"{', '.join(sources)}: {dotted}{rest}: {problem}") from error
+            raise ConfigError(f"{', '.join(sources)}: {dotted}{rest}: {problem}") from error

@@ -13,8 +13,9 @@ import logging
 import socket
 from collections.abc import Awaitable, Callable
 
-from broker.config.broker_config import DEFAULT_ADMIN_LISTEN, ConfigError, parse_address
-from broker.config.listeners import is_loopback, join_address
+from broker.config.broker_config import DEFAULT_ADMIN_LISTEN
+from broker.config.listeners import is_loopback, join_address, split_address
+from broker.config.sources import ConfigError
 from broker.http.context import HttpContext
 
 log = logging.getLogger("sealog")
@@ -31,7 +32,7 @@ def bind(admin_listen: str | None) -> socket.socket | None:
     """
     if admin_listen == "off":
         return None
-    host, port = parse_address(admin_listen or DEFAULT_ADMIN_LISTEN)
+    host, port = split_address(admin_listen or DEFAULT_ADMIN_LISTEN)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     try:
         return socket.create_server((host, port), family=family)

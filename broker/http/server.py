@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from broker.admin.client import AdminClient, Unavailable
-from broker.config.broker_config import parse_address
+from broker.config.listeners import split_address
 from broker.http import api, browser_guard
 from broker.http.authentication import HttpAuthenticator
 from broker.http.context import HttpContext
@@ -101,7 +101,7 @@ class AdminApplication:
             if address
         ]
         if config.admin_listen is not None:
-            names.append(parse_address(config.admin_listen)[0])
+            names.append(split_address(config.admin_listen)[0])
         self._host_names = {
             name.lower() for name in ("localhost", socket.gethostname(), *names, *config.admin_allowed_hosts)
         }

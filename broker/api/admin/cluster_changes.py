@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from broker.config.broker_config import ConfigError, parse_address
+from broker.config.listeners import split_address
 from broker.metadata.cluster_view import METADATA, RangeStatus
 from broker.metadata.node_registry import NodeRecord, NodeState
 from raftish.core.membership import MAX_MEMBERS
@@ -22,8 +22,8 @@ def check_add(request: messages.Add, nodes: Mapping[int, NodeRecord], group: Ran
         KafkaError: REASSIGNMENT_IN_PROGRESS, INVALID_REQUEST.
     """
     try:
-        _, port = parse_address(request.peer)
-    except ConfigError as error:
+        _, port = split_address(request.peer)
+    except ValueError as error:
         raise KafkaError(ErrorCode.invalid_request, f"invalid peer address: {error}") from error
     if not port:
         raise KafkaError(ErrorCode.invalid_request, f"{request.peer!r} names no port")

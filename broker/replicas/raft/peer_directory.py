@@ -11,8 +11,7 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
-from broker.config.broker_config import parse_address
-from broker.config.listeners import join_address
+from broker.config.listeners import join_address, split_address
 from broker.metadata.cluster_view import Broker
 from broker.peers.membership import NodeHeartbeat, NodeStopping
 from broker.peers.protocol import CODEC
@@ -138,7 +137,7 @@ class PeerDirectory:
         if node in self.configured:
             return self.configured[node]
         text = self.extra_addresses.get(node) or self._recorded().get(node) or self.hints.get(node)
-        return parse_address(text) if text else None
+        return split_address(text) if text else None
 
     def addresses_of(self, nodes: Iterable[int]) -> dict[int, str]:
         """Return HOST:PORT of each of these nodes whose address is known."""

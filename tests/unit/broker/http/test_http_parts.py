@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from broker.config.broker_config import ConfigError
+from broker.config.sources import ConfigError
 from broker.http import listener, metrics
 from broker.http.api import PREVIEW_BYTES, Payload, payload
 from broker.security.visibility import UNRESTRICTED

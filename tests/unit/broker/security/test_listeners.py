@@ -4,7 +4,8 @@ import pickle
 
 import pytest
 
-from broker.config.broker_config import ConfigError, Limits, listeners_of, load
+from broker.config.broker_config import Limits, listeners_of, read_settings, validated
+from broker.config.sources import ConfigError
 from broker.net.connection_limits import ConnectionLimits
 from broker.security.caller import Caller
 from broker.security.tls import PrincipalMapper
@@ -14,12 +15,19 @@ from wire.apis import ApiKey
 from wire.client import ClientSecurity, read_properties
 
 
+def load(**values):
+    settings = read_settings(None, {})
+    for name, value in values.items():
+        settings.add((name,), value, "argument")
+    return validated(settings)
+
+
 @pytest.mark.parametrize(
     ("text", "address"),
     [("PLAINTEXT://host:9092", ("host", 9092)), ("[::1]:9092", ("::1", 9092)), ("host:1", ("host", 1))],
 )
 def test_advertised_addresses_are_parsed(text, address):
-    assert listeners_of(load(None, advertised_listener=text))[0].advertised == address
+    assert listeners_of(load(advertised_listener=text))[0].advertised == address
 
 
 @pytest.mark.parametrize(
@@ -44,7 +52,7 @@ def test_advertised_addresses_are_parsed(text, address):
 )
 def test_settings_that_cannot_work_are_refused_at_start(settings, message):
     with pytest.raises(ConfigError, match=message):
-        load(None, **settings)
+        load(**settings)
 
 
 def test_principal_mapping_rules():

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from broker.config.broker_config import ConfigError, load
+from broker.config.broker_config import read_settings, validated
+from broker.config.sources import ConfigError
 from broker.groups import ConsumerConfig, MigrationPolicy
 from broker.groups.consumer.topics import TopicPatterns, topics_hash
 from tests.unit.broker.groups.consumer.consumer_world import Topics
@@ -131,12 +132,12 @@ def test_a_configuration_that_is_refused(tmp_path: Path, line: str) -> None:
     file = tmp_path / "sealog.toml"
     file.write_text(line)
     with pytest.raises(ConfigError, match=r"sealog\.toml"):
-        load(str(file))
+        validated(read_settings(str(file), {}))
 
 
 def test_settings_are_loaded_from_a_file(tmp_path: Path) -> None:
     file = tmp_path / "sealog.toml"
     file.write_text('group_consumer_assignors = ["range"]\ngroup_consumer_migration_policy = "upgrade"')
-    config = load(str(file))
+    config = validated(read_settings(str(file), {}))
     assert config.group_consumer_assignors == ["range"]
     assert config.group_consumer_migration_policy == "upgrade"
