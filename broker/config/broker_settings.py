@@ -193,8 +193,6 @@ class BrokerSettings:
             field = find(name)
             if field not in _DYNAMIC:
                 raise KafkaError(ErrorCode.invalid_request, f"{name} cannot be changed while the broker runs")
-            if value is None:
-                raise KafkaError(ErrorCode.invalid_config, f"{name} needs a value")
             checked[name] = format_value(_parsed(name, value))
         self._combined({**self._stored, level: checked})
         return checked
@@ -291,15 +289,6 @@ _PARSERS: Mapping[type, ValueType[object]] = {
 """By the type of a field's default. `BrokerConfig` checks the range of the parsed value."""
 
 
-def _parsed(name: str, text: str) -> object:
-    """Parse the value of a dynamic setting as Kafka does.
-
-    Raises:
-        KafkaError: INVALID_CONFIG.
-    """
-    try:
-        return _PARSERS[type(getattr(BrokerConfig(), FIELDS[name]))].parse(text)
-    except ValueError as reason:
-        raise KafkaError(
-            ErrorCode.invalid_config, f"invalid value {text[:100]!r} for {name}: {reason}"
-        ) from reason
+def _parsed(name: str, text: str | None) -> object:
+    """Parse the value of a dynamic setting as Kafka does. Raises KafkaError(INVALID_CONFIG)."""
+    return _PARSERS[type(getattr(BrokerConfig(), FIELDS[name]))].check(name, text)

@@ -64,9 +64,4 @@ def _parse(name: str, text: str | None) -> int:
         raise KafkaError(
             ErrorCode.invalid_config, f"unknown group setting {name[:100]!r}; known are {', '.join(SETTINGS)}"
         )
-    try:
-        return SETTINGS[name].type.parse(text or "")
-    except ValueError as reason:
-        raise KafkaError(
-            ErrorCode.invalid_config, f"invalid value {(text or '')[:100]!r} for {name}: {reason}"
-        ) from reason
+    return SETTINGS[name].type.check(name, text)

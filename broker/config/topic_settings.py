@@ -244,7 +244,7 @@ def validate(overrides: Mapping[str, str | None]) -> dict[str, str]:
     Raises:
         KafkaError: INVALID_CONFIG for an unknown name, a missing or invalid value, or contradictory values.
     """
-    checked = {name: _canonical(find(name), text) for name, text in overrides.items()}
+    checked = {name: format_value(find(name).type.check(name, text)) for name, text in overrides.items()}
     # Like Kafka, compare only what the topic sets itself: the broker's defaults can change later.
     min_lag_ms = int(checked.get(MIN_COMPACTION_LAG_MS.name, 0))
     max_lag_ms = int(checked.get(MAX_COMPACTION_LAG_MS.name, LONG_MAX))
@@ -293,14 +293,3 @@ def check_tiering(checked: Mapping[str, str], broker: BrokerConfig, before: Mapp
             raise invalid(
                 f"with remote.log.copy.disable=true, local retention must be -2 or the total: {both}"
             )
-
-
-def _canonical(setting: Setting[object], text: str | None) -> str:
-    if text is None:
-        raise KafkaError(ErrorCode.invalid_config, f"{setting.name} needs a value")
-    try:
-        return format_value(setting.type.parse(text))
-    except ValueError as reason:
-        raise KafkaError(
-            ErrorCode.invalid_config, f"invalid value {text[:100]!r} for {setting.name}: {reason}"
-        ) from reason

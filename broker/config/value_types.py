@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Final, Generic, TypeVar
 
+from wire.errors import ErrorCode, KafkaError
+
 T_co = TypeVar("T_co", covariant=True)
 
 INT_MAX: Final = (1 << 31) - 1
@@ -68,6 +70,16 @@ class ValueType(Generic[T_co]):
         if value is None:
             raise ValueError(f"expected {self.valid}")
         return value
+
+    def check(self, name: str, text: str | None) -> T_co:
+        """Return the value that a request gives the setting `name`. Raises KafkaError(INVALID_CONFIG)."""
+        if text is None:
+            raise KafkaError(ErrorCode.invalid_config, f"{name} needs a value")
+        try:
+            return self.parse(text)
+        except ValueError as reason:
+            message = f"invalid value {text[:100]!r} for {name}: {reason}"
+            raise KafkaError(ErrorCode.invalid_config, message) from reason
 
 
 def format_value(value: object) -> str:
