@@ -65,8 +65,13 @@ def serve(**options: Any) -> None:
     gc.disable()
 
     from broker.app.serve import serve as run
+    from broker.metadata.data_directory import ForeignDataDirectory
+    from broker.metadata.fatal import Fatal
     from broker.monitoring.logs import configure_logging
+    from broker.replicas.raft.raft_log import CorruptRaftLog
     from storage.io.real_disk import LockHeld
+    from storage.segment.format import CorruptLog
+    from txn.store import MetaStoreError
     from wire.errors import KafkaError
 
     config, _ = settings_from(**options)
@@ -80,7 +85,7 @@ def serve(**options: Any) -> None:
         raise click.ClickException(
             f"{config.data}: another sealog process uses this data directory ({error})"
         ) from error
-    except _data_directory_errors() as error:
+    except (ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError) as error:
         raise click.ClickException(f"{config.data}: {error}") from error
     except KafkaError as error:
         # Recovery found damage while it scanned a log for transactions.
@@ -91,17 +96,6 @@ def serve(**options: Any) -> None:
         gc.enable()
 
 
-def _data_directory_errors() -> tuple[type[Exception], ...]:
-    """Return the errors that mean an unusable data directory. They are imported late to keep startup fast."""
-    from broker.metadata.data_directory import ForeignDataDirectory
-    from broker.metadata.fatal import Fatal
-    from broker.replicas.raft.raft_log import CorruptRaftLog
-    from storage.segment.format import CorruptLog
-    from txn.store import MetaStoreError
-
-    return ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError
-
-
 @main.command()
 @click.argument("directory", metavar="DIR")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
@@ -109,13 +103,13 @@ def check(directory: str, as_json: bool) -> None:
     """Check a data directory without changing it. Exits with 1 if a file is damaged."""
     from broker.cli.admin.common import print_json
     from broker.cli.offline.check import check_node
+    from broker.cli.offline.stopped_node import open_directory
     from broker.metadata.data_directory import ForeignDataDirectory, owner_of
-    from storage.io.real_disk import RealDisk
     from storage.recovery.check import check_directory
 
     if not Path(directory).is_dir():
         raise click.ClickException(f"{directory} is not a directory")
-    disk = RealDisk(directory, lambda callback, *args: callback(*args))
+    disk = open_directory(directory)
     try:
         owner_of(disk)
     except ForeignDataDirectory as error:

@@ -13,13 +13,11 @@ import click
 from broker.cli.dump import metadata_files, segment_files, text_output
 from broker.cli.dump.range_outcomes import RangeOutcomes
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
-from broker.cli.offline.stopped_node import Metadata
+from broker.cli.offline.stopped_node import Metadata, open_directory
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.data_directory import has_marker
 from broker.metadata.records import directory
 from broker.replicas.raft.raft_log import CorruptRaftLog
-from storage.io.disk import Disk
-from storage.io.real_disk import RealDisk
 from storage.segment.format import SIDECAR_SUFFIX, parse_name
 from txn.store import MetaStoreError, frames
 
@@ -101,7 +99,7 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
     if not path.exists() and (metadata := _metadata(path.parent.resolve())) is not None:
         yield from metadata_files.dump_records(metadata.records, metadata.last_index)
         return
-    disk = RealDisk(str(path.parent), lambda callback, *args: callback(*args), make=False)
+    disk = open_directory(path.parent)
     file = disk.open_readonly(path.name)
     try:
         magic = file.pread(8, 0)
@@ -132,7 +130,7 @@ def _metadata(root: Path) -> Metadata | None:
     """Load a node's metadata from its log. Returns None if it is unreadable, or `root` is no data directory."""
     if not root.is_dir():
         return None
-    disk: Disk = RealDisk(str(root), lambda callback, *args: callback(*args), make=False)
+    disk = open_directory(root)
     if not has_marker(disk):
         return None
     try:
@@ -157,4 +155,4 @@ def _outcomes(path: Path) -> Outcomes:
 
 @cache
 def _range_outcomes(folder: Path) -> RangeOutcomes:
-    return RangeOutcomes(RealDisk(str(folder), lambda callback, *args: callback(*args), make=False))
+    return RangeOutcomes(open_directory(folder))

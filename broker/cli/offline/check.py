@@ -12,16 +12,8 @@ from itertools import pairwise
 from typing import Final, Literal
 
 from broker.app.fenced_nodes import RECOVERING
-from broker.cli.offline.stopped_node import (
-    Metadata,
-    Unreadable,
-    has_files,
-    inspect_replica,
-    is_range,
-    node_of,
-    open_hard_states,
-)
-from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, has_marker
+from broker.cli.offline.stopped_node import Metadata, has_files, inspect_replica, is_range, open_hard_states
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, has_marker, owner_of
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
@@ -56,10 +48,10 @@ def check_node(disk: Disk) -> Iterator[Finding]:
         return
     if disk.exists(RECOVERING):
         yield Finding(RECOVERING, "corrupt", "an unsafe recovery was interrupted: run it again")
+    if not disk.exists(HARD_STATES):
+        return
     try:
         table = open_hard_states(disk)
-    except Unreadable:
-        return
     except Fatal as error:
         yield Finding(HARD_STATES, "corrupt", str(error))
         return
@@ -71,7 +63,7 @@ def check_node(disk: Disk) -> Iterator[Finding]:
             yield Finding(METADATA_DIRECTORY, "corrupt", str(error))
             return
         yield from _check_metadata(metadata, table)
-        yield from _check_ranges(disk, node_of(disk), metadata, table)
+        yield from _check_ranges(disk, owner_of(disk), metadata, table)
     finally:
         table.close()
 

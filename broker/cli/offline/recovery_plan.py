@@ -22,7 +22,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Final
 
-from broker.cli.offline.stopped_node import Records, Replica
+from broker.cli.offline.stopped_node import Records, Replica, ranges_in
 from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.tiering.records import RemoteRecord, after_unsafe_recovery, is_tiered
@@ -79,11 +79,7 @@ class Planner:
         self._here = here
         self._now_ms = now_ms
         self._replace_lost = replace_lost
-        self._ranges = {
-            keys.parse_range(key): RangeRecord.of(value)
-            for key, value in records.items()
-            if key.startswith(keys.RANGES)
-        }
+        self._ranges = ranges_in(records)
         self._plan = Plan()
         self._next_group = max([FIRST_GROUP, here.highest_group + 1, *(group + 1 for group in self._ranges)])
         self._next_group = max(self._next_group, records.get(keys.GROUP_NUMBERS, 1) + FIRST_GROUP)

@@ -8,17 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 from uuid import UUID
 
 import msgpack
 
-from broker.metadata.data_directory import (
-    HARD_STATES,
-    METADATA_DIRECTORY,
-    ForeignDataDirectory,
-    owner_of,
-)
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
@@ -26,6 +22,7 @@ from raftish.core import membership
 from raftish.core.entries import Entry, Kind
 from raftish.core.membership import Membership
 from storage.io.disk import Disk
+from storage.io.real_disk import RealDisk
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import is_taking_over
 from storage.log.replicated.range_chain import members_at_end
@@ -61,16 +58,9 @@ class NullScheduler:
         """`call_later` returns the scheduler itself as the timer."""
 
 
-class Unreadable(Exception):
-    """The directory does not belong to a node that has joined a cluster."""
-
-
-def node_of(disk: Disk) -> int:
-    """Return the node id from the directory's marker. Raises Unreadable."""
-    try:
-        return owner_of(disk)
-    except ForeignDataDirectory as error:
-        raise Unreadable(str(error)) from error
+def open_directory(path: str | Path) -> RealDisk:
+    """Return the disk of an existing directory, for a tool without an event loop."""
+    return RealDisk(path, lambda callback, *args: callback(*args), make=False)
 
 
 class Metadata:
@@ -114,19 +104,17 @@ class Metadata:
         self.torn = log.torn
         self.terms = [log.term_at(index) or 0 for index in range(log.first_index - 1, log.last_index + 1)]
         self.log_goes_on = log.term_at(self.snapshot_lsn) == self.snapshot_term
-        index = log.first_index
+        index = self.snapshot_lsn + 1
         while self.log_goes_on and index <= log.last_index:
             for entry in log.entries(index, log.last_index, _READ_BYTES):
                 self._apply(entry)
             index = entry.index + 1
 
     def _apply(self, entry: Entry) -> None:
-        is_new = entry.index > self.snapshot_lsn
-        if is_new:
-            self.last_index, self.last_term = entry.index, entry.term
-        if entry.kind is Kind.MEMBERSHIP and is_new:
+        self.last_index, self.last_term = entry.index, entry.term
+        if entry.kind is Kind.MEMBERSHIP:
             self.members = membership.decode(entry.payload)
-        elif entry.kind is Kind.NORMAL and is_new:
+        elif entry.kind is Kind.NORMAL:
             _, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
             self.records.update(zip(flat[::2], flat[1::2], strict=True))
             for key in deletes:
@@ -135,17 +123,20 @@ class Metadata:
     @property
     def ranges(self) -> dict[int, RangeRecord]:
         """The range records by Raft group."""
-        return {
-            keys.parse_range(key): RangeRecord.of(value)
-            for key, value in sorted(self.records.items())
-            if key.startswith(keys.RANGES)
-        }
+        return ranges_in(self.records)
+
+
+def ranges_in(records: Records) -> dict[int, RangeRecord]:
+    """Return the range records by Raft group."""
+    return {
+        keys.parse_range(key): RangeRecord.of(value)
+        for key, value in sorted(records.items())
+        if key.startswith(keys.RANGES)
+    }
 
 
 def open_hard_states(disk: Disk) -> HardStateTable:
-    """Open the hard state table read-only. Raises Unreadable, OSError or `Fatal`."""
-    if not disk.exists(HARD_STATES):
-        raise Unreadable("the node has never taken part in a group")
+    """Open the hard state table, which must exist, read-only. Raises OSError or `Fatal`."""
     return HardStateTable(disk, NullScheduler(), HARD_STATES, readonly=True)
 
 

@@ -33,11 +33,9 @@ from broker.cli.offline.stopped_node import (
     Metadata,
     NullScheduler,
     Replica,
-    Unreadable,
     has_files,
     inspect_replica,
     is_range,
-    node_of,
     open_hard_states,
     scanned,
 )
@@ -45,7 +43,15 @@ from broker.cli.offline.transaction_plan import Coordinators, TransactionPlan, T
 from broker.cli.offline.transaction_traces import Tail, read_tail
 from broker.controller.bootstrap import ClusterBootstrap
 from broker.controller.node_join import BOOTSTRAP_FILE, read_state
-from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, STATE_LOST
+from broker.metadata.cluster_view import range_name
+from broker.metadata.data_directory import (
+    HARD_STATES,
+    METADATA_DIRECTORY,
+    REMOVED,
+    STATE_LOST,
+    ForeignDataDirectory,
+    owner_of,
+)
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
@@ -118,13 +124,13 @@ class Recovery:
         self._replace_lost = replace_lost
         self.is_cut_short = disk.exists(fenced_nodes.RECOVERING)
         try:
-            self._node = node_of(disk)
+            self._node = owner_of(disk)
             if disk.exists(REMOVED):
                 raise CannotRecover(
                     f"node {self._node} was removed from its cluster, so its data is out of date"
                 )
             self.found, self._metadata = self._inspect()
-        except (Unreadable, ValueError) as error:
+        except (ForeignDataDirectory, ValueError) as error:
             raise CannotRecover(str(error)) from error
         found = self.found
         if self._node not in found.members.voters:
@@ -143,10 +149,12 @@ class Recovery:
     # Inspection.
 
     def _inspect(self) -> tuple[Found, Metadata]:
-        table = open_hard_states(self._disk)
-        try:
+        never_joined = "the node has never taken part in a group"
+        if not self._disk.exists(HARD_STATES):
+            raise CannotRecover(never_joined)
+        with closing(open_hard_states(self._disk)) as table:
             if METADATA_GROUP not in table:
-                raise Unreadable("the node has never taken part in a group")
+                raise CannotRecover(never_joined)
             metadata = Metadata(self._disk)
             found = Found(
                 self._node,
@@ -155,21 +163,19 @@ class Recovery:
                 metadata.last_index,
                 metadata.ranges,
             )
-            self._inspect_ranges(found, metadata, table)
-        finally:
-            table.close()
+            self._inspect_ranges(found, table)
         return found, metadata
 
     def _founders(self) -> tuple[int, ...]:
         try:
             data = read_state(self._disk, BOOTSTRAP_FILE)
         except Fatal as damage:
-            raise Unreadable(f"the cluster's members are unknown because {damage}") from damage
+            raise CannotRecover(f"the cluster's members are unknown because {damage}") from damage
         if data is None:
-            raise Unreadable(f"the cluster's members are unknown because {BOOTSTRAP_FILE} is missing")
+            raise CannotRecover(f"the cluster's members are unknown because {BOOTSTRAP_FILE} is missing")
         return ClusterBootstrap.unpacked(self._node, data).founders
 
-    def _inspect_ranges(self, found: Found, metadata: Metadata, table: HardStateTable) -> None:
+    def _inspect_ranges(self, found: Found, table: HardStateTable) -> None:
         for group, record in found.ranges.items():
             if self._is_here(table, group, record):
                 found.promised[group] = table.state(group).term
@@ -303,8 +309,7 @@ class Recovery:
 
     def _write_hard_states(self, plan: Plan) -> None:
         """Write the new hard states. They date from the next metadata entry, so older range records are ignored."""
-        table = HardStateTable(self._disk, NullScheduler(), HARD_STATES)
-        try:
+        with closing(HardStateTable(self._disk, NullScheduler(), HARD_STATES)) as table:
             since = self.found.last_index + 1
             for group in plan.fresh:
                 if group not in table:
@@ -328,8 +333,6 @@ class Recovery:
             table.recover(METADATA_GROUP, 0, self._recovered_state(term))
             table.flush()
             self._terms = {group: table.state(group).term for group in table.groups}
-        finally:
-            table.close()
 
     def _open(self, group: int, record: RangeRecord) -> RangeReplica:
         replica, _ = open_replica(
@@ -367,8 +370,7 @@ class Recovery:
         return membership.encode(Membership(frozenset({self._node})))
 
     def _write_metadata(self, plan: Plan) -> None:
-        log = FileLog(self._disk, NullScheduler(), f"{METADATA_DIRECTORY}/log")
-        try:
+        with closing(FileLog(self._disk, NullScheduler(), f"{METADATA_DIRECTORY}/log")) as log:
             if not self._metadata.log_goes_on:
                 log.restart_at(self._metadata.snapshot_lsn, self._metadata.snapshot_term)
             term, index = self._terms[METADATA_GROUP], log.last_index
@@ -379,8 +381,6 @@ class Recovery:
             entries.append(Entry(term, index + 1, Kind.MEMBERSHIP, self._alone))
             log.write(None, entries)
             log.flush()
-        finally:
-            log.close()
 
     # fault point: unsafe-recovery.metadata-changes
     def _batches(self, plan: Plan) -> list[bytes]:
@@ -400,8 +400,7 @@ _UNKNOWN: Final = Replica(0, 0, 0, Membership(frozenset({0})), {}, False, {})
 
 
 def name_of(record: RangeRecord) -> str:
-    span = f"{record.first}" if record.first == record.last else f"{record.first}-{record.last}"
-    return f"{record.topic} {span}"
+    return range_name(record.topic, record.first, record.last)
 
 
 def _damaged(record: RangeRecord, error: Exception) -> CannotRecover:
