@@ -233,6 +233,13 @@ class AdminClient:
             await self.request(None, ApiKey.METADATA, topics=wanted, allow_auto_topic_creation=False)
         )
 
+    async def existing(self, *topics: str) -> Metadata:
+        """Like `metadata`, but retried, and raises KafkaError unless the caller can describe all of the topics."""
+        metadata = await self.retrying(lambda: self.metadata(topics))
+        for topic in topics:
+            metadata.partitions(topic)
+        return metadata
+
     async def coordinator(self, key: str, *, transactional: bool = False) -> str:
         """The address of the coordinator of a consumer group or a transactional id."""
         response = await self.request(

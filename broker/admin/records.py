@@ -12,7 +12,6 @@ from msgspec import Struct
 from broker.admin.client import AdminClient, check
 from wire.admin.inspection import DescribePartition, PartitionState
 from wire.apis import ApiKey
-from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, BatchHeader, parse_header
 from wire.records.encoding import Record, build_batch, iterate_records
 
@@ -167,6 +166,5 @@ async def produce(client: AdminClient, topic: str, partition: int, records: Sequ
     leader = await client.retrying(find_leader)
     response = await client.request(leader, ApiKey.PRODUCE, acks=-1, timeout=10_000, topic_data=data)
     (result,) = response.responses[0].partition_responses
-    if result.error_code is not ErrorCode.none:
-        raise KafkaError(result.error_code, result.error_message)
+    check(result.error_code, result.error_message)
     return int(result.base_offset)

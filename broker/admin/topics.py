@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping
-from functools import partial
 from typing import Any, Final
 
 from msgspec import Struct
@@ -89,8 +88,7 @@ async def list_topics(client: AdminClient) -> list[TopicSummary]:
 
 async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
     """Describe one topic. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it does not exist."""
-    metadata = await client.retrying(partial(client.metadata, [topic]))
-    metadata.partitions(topic)
+    metadata = await client.existing(topic)
     partitions = await _with_tiering(
         client, metadata, topic, (await _partition_infos(client, metadata))[topic]
     )

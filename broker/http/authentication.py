@@ -14,7 +14,7 @@ from broker.net.listener import ListenerSecurity
 from broker.security.authenticator import Outcome
 from broker.security.caller import ANONYMOUS, Caller, normalize_host
 from broker.security.credentials import UserCredentials
-from broker.security.mechanisms import Identity, LoginFailed, LoginUnavailable
+from broker.security.mechanisms import LoginFailed, LoginUnavailable
 
 LOGIN_CACHE_MS: Final = 60_000
 """HTTP sends the password with every request, and hashing it is slow on purpose."""
@@ -105,17 +105,12 @@ class HttpAuthenticator:
             raise web.HTTPServiceUnavailable(text="credentials cannot be checked at the moment; try again")
         if isinstance(outcome, LoginFailed):
             raise self._unauthorized()
-        return self._logged_in(origin, outcome, scheme, credentials)
-
-    def _logged_in(
-        self, origin: Caller, identity: Identity, scheme: str, credentials: UserCredentials
-    ) -> _Login:
-        caller = origin._replace(principal=identity.principal)
+        caller = origin._replace(principal=outcome.principal)
         self._access.audit.login(caller, f"HTTP {scheme}")
         expires_ms = self._now_ms() + LOGIN_CACHE_MS
         if scheme == "bearer":
-            credentials = self._access.credentials(identity.user)
-        return _Login(caller, min(expires_ms, identity.expires_ms or expires_ms), credentials)
+            credentials = self._access.credentials(outcome.user)
+        return _Login(caller, min(expires_ms, outcome.expires_ms or expires_ms), credentials)
 
     def _parse(self, header: bytes) -> tuple[str, str, str]:
         """Split an Authorization header into scheme, user and secret. A token has no user."""

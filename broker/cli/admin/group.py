@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from datetime import datetime
-from functools import partial
 
 import click
 
@@ -106,9 +105,7 @@ async def seek(
     """Move the committed offsets of the consumer group NAME. Its consumers must be stopped."""
     timestamp = _timestamp(target)
     topics = topics or (await groups.describe_group(client, name)).summary.topics
-    metadata = await client.retrying(partial(client.metadata, topics))
-    for topic in topics:
-        metadata.partitions(topic)
+    metadata = await client.existing(*topics)
     wanted = partitions_of(metadata)
     # The end is read first: a record that arrives between the two look-ups is then not skipped.
     ends = await list_offsets(client, metadata, wanted, read_committed=True)

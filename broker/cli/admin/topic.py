@@ -9,7 +9,6 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import Final
 
 import click
@@ -179,7 +178,7 @@ async def alter(
 @admin_command
 async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> None:
     """Delete the topic NAME and all its records."""
-    partitions = (await client.retrying(partial(client.metadata, [name]))).partitions(name)
+    partitions = (await client.existing(name)).partitions(name)
     confirm(f"Delete topic {name} and the records of its {len(partitions)} partition(s)?", yes)
     await topics.delete_topic(client, name)
     report(as_json, {"deleted": name}, f"Deleted topic {name}.")
@@ -200,7 +199,7 @@ async def produce(
 
     Keys choose the partition as in Kafka's Java client.
     """
-    count = len((await client.retrying(partial(client.metadata, [name]))).partitions(name))
+    count = len((await client.existing(name)).partitions(name))
     written = 0
     for sticky, lines in zip(itertools.cycle(range(count)), _line_groups(), strict=False):
         batches: dict[int, list[Record]] = defaultdict(list)
@@ -255,7 +254,7 @@ async def consume(
     """Print the values of the topic NAME, one per line. Joins no group and commits no offsets."""
     if offset not in ("start", "end") and not offset.isdecimal():
         raise click.BadParameter(f"{offset!r} is not start, end or an offset", param_hint="--offset")
-    metadata = await client.retrying(partial(client.metadata, [name]))
+    metadata = await client.existing(name)
     indexes = range(len(metadata.partitions(name))) if partition is None else [partition]
     positions: dict[int, int] = {}
     ends: dict[int, int] = {}
@@ -281,8 +280,7 @@ async def consume(
         if not follow:
             return
         await asyncio.sleep(POLL_S)
-        metadata = await client.retrying(partial(client.metadata, [name]))
-        metadata.partitions(name)
+        metadata = await client.existing(name)
         latest = await list_offsets(client, metadata, partitions_of(metadata), read_committed=not uncommitted)
         ends |= {index: end for (_, index), end in latest.items()}
 

@@ -7,6 +7,7 @@ and the next start repairs them.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Final, Literal
@@ -55,7 +56,7 @@ def check_node(disk: Disk) -> Iterator[Finding]:
     except Fatal as error:
         yield Finding(HARD_STATES, "corrupt", str(error))
         return
-    try:
+    with closing(table):
         yield Finding(HARD_STATES, "ok", f"hard states of {len(table.groups)} Raft groups")
         try:
             metadata = Metadata(disk)
@@ -64,8 +65,6 @@ def check_node(disk: Disk) -> Iterator[Finding]:
             return
         yield from _check_metadata(metadata, table)
         yield from _check_ranges(disk, owner_of(disk), metadata, table)
-    finally:
-        table.close()
 
 
 def _check_metadata(metadata: Metadata, table: HardStateTable) -> Iterator[Finding]:

@@ -94,8 +94,9 @@ class Planner:
         self._nodes()
         for group, record in sorted(self._ranges.items()):
             self._range(group, record)
-        self._log_starts()
-        self._remote_logs()
+        ends = self._ends()
+        self._log_starts(ends)
+        self._remote_logs(ends)
         self._numbers()
         return plan
 
@@ -221,25 +222,19 @@ class Planner:
             ends.update({(record.topic, index): 0 for index in range(record.first, record.last + 1)})
         return ends
 
-    def _note_cut(self, ends: Mapping[tuple[str, int], int], at: tuple[str, int], offset: int) -> None:
-        end = ends.get(at, offset)
-        if offset > end:
-            self._plan.cut[at] = end, max(offset, self._plan.cut.get(at, (0, 0))[1])
-
-    def _log_starts(self) -> None:
-        ends = self._ends()
+    def _log_starts(self, ends: Mapping[tuple[str, int], int]) -> None:
         for key, value in self._records.items():
             if not key.startswith(keys.LOG_STARTS):
                 continue
             topic = key[len(keys.LOG_STARTS) :]
             for index, offset in value.items():
-                self._note_cut(ends, (topic, index), offset)
+                if offset > (end := ends.get((topic, index), offset)):
+                    self._plan.cut[topic, index] = end, offset
             self._put(
                 key, {index: min(offset, ends.get((topic, index), offset)) for index, offset in value.items()}
             )
 
-    def _remote_logs(self) -> None:
-        ends = self._ends()
+    def _remote_logs(self, ends: Mapping[tuple[str, int], int]) -> None:
         for key, topic in self._records.items():
             if not key.startswith(keys.TOPICS):
                 continue
