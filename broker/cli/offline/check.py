@@ -50,6 +50,8 @@ def check_node(disk: Disk) -> Iterator[Finding]:
     if disk.exists(RECOVERING):
         yield Finding(RECOVERING, "corrupt", "an unsafe recovery was interrupted: run it again")
     if not disk.exists(HARD_STATES):
+        if disk.list("ranges"):
+            yield Finding(HARD_STATES, "corrupt", "the file is missing, but the node has replicas")
         return
     try:
         table = open_hard_states(disk)

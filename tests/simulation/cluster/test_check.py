@@ -45,6 +45,12 @@ def test_healthy_data_directory_passes():
     assert "hard states of 7 Raft groups" in str(findings(disk)[0])
 
 
+def test_missing_hard_state_file_is_damage():
+    _, disk = stopped()
+    disk.remove(HARD_STATES)
+    assert damage(disk) == [f"{HARD_STATES}: corrupt (the file is missing, but the node has replicas)"]
+
+
 @pytest.mark.parametrize("seed", range(sized(2, soak=4)))
 def test_power_cut_is_not_reported_as_damage(seed):
     """The power is cut during elections, replica moves and transactions."""
