@@ -281,6 +281,10 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
     with checking(*timing):
         if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
             raise ValueError(" must be below ".join(timing))
+    bounds = "group_min_session_timeout_ms", "group_max_session_timeout_ms"
+    with checking(*bounds):
+        if config.group_min_session_timeout_ms > config.group_max_session_timeout_ms:
+            raise ValueError(" must not be above ".join(bounds))
     with checking("listen", "advertised_listener", "listeners"):
         listeners_of(config)
     with checking("admin_listen"):

@@ -126,6 +126,7 @@ def test_migration_policies() -> None:
         'group_consumer_migration_policy = "sideways"',
         "group_consumer_heartbeat_interval_ms = 45000",
         "group_consumer_session_timeout_ms = 0",
+        "group_max_session_timeout_ms = 999",
     ],
 )
 def test_a_configuration_that_is_refused(tmp_path: Path, line: str) -> None:
