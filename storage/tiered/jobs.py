@@ -146,12 +146,14 @@ def stage_update(update: Update, bucket: Bucket) -> Staged | None:
         manifest = commits.emptied(manifest)
     else:
         manifest = commits.with_starts(manifest, enumerate(update.starts[:count]))
-        if update.segment is not None and commits.can_append(manifest, update.segment):
-            manifest = commits.with_segment(manifest, update.segment)
+    # Retention comes before the new segment, whose bytes are still part of `pending_bytes`.
     log = RemoteLog(bucket.store, manifest, _remembering(bucket.store))
     sizes = live_bytes(log)
     expired = {number: _retain(log, number, sizes[number], update) for number in update.led}
-    log.manifest = manifest = commits.with_starts(manifest, expired.items())
+    manifest = commits.with_starts(manifest, expired.items())
+    if update.segment is not None and commits.can_append(manifest, update.segment):
+        manifest = commits.with_segment(manifest, update.segment)
+    log.manifest = manifest
     if replace(manifest, version=base.version) == base and not update.is_forced:
         return None
     manifest = replace(manifest, written_ms=update.now_ms)

@@ -92,6 +92,20 @@ def test_retention_by_size_counts_remote_and_local_bytes_per_partition(world: Ti
     assert world.node(world.leaders("t")[0]).tiering.stats().remote_bytes["t"] // 9_000 == 5
 
 
+def test_retention_by_size_counts_a_segment_once_while_it_is_added(world: TieredWorld) -> None:
+    world.create_tiered({"retention.bytes": 50_000})
+    world.append(0, 2)
+    world.offload()
+    # The retention check is overdue when the store returns, so one manifest does both.
+    world.bucket.is_down = True
+    world.append(0, 4)
+    world.seal()
+    world.advance(2_000)
+    world.bucket.heal()
+    world.offload()
+    world.assert_consumers_read({0: 0})
+
+
 def test_delete_records_applies_at_once_even_while_the_store_is_down(world: TieredWorld) -> None:
     world.create_tiered()
     for _ in range(3):
