@@ -2,8 +2,7 @@
 
 The controller first asks the leader which segment is active, then asks it to seal that segment. Because the second
 request names the segment, a retry seals nothing more, even at a new leader. A roll is a Raft entry, so every
-replica seals the
-segment at the same position.
+replica seals the segment at the same position.
 """
 
 from __future__ import annotations
@@ -66,8 +65,8 @@ class SealHandler:
             segment = next((one for one in replica.segments if one.segment_id == segment_id), None)
             if segment is None or segment.state == "SEALED":  # retention may have deleted it already
                 return SealResponse(SealStatus.SEALED)
-            if segment is replica.active:
-                replica.roll()
+            if segment is replica.active and not replica.roll():
+                return None  # The disk is full, for example. Polling here would outlast the request.
             await sleep(self._scheduler, POLL_MS)
         return None
 

@@ -69,6 +69,21 @@ def sealed_ends(replica):
     return [(one.segment_id, one.end_offsets()) for one in replica.segments[:-1] if one.state == "SEALED"]
 
 
+def test_a_seal_that_cannot_roll_ends_with_its_request():
+    cluster, _ = world(50)
+    leader = leader_of(cluster, 0)
+    replica = replicas(cluster, 0)[leader]
+    with (
+        mock.patch.object(seals, "TIMEOUT_MS", 2_000),
+        mock.patch.object(replica, "roll", return_value=False) as roll,
+    ):
+        assert layout(cluster, "seal", "t", partition=0).error == ErrorCode.request_timed_out
+        cluster.advance(100)
+        attempts = roll.call_count
+        cluster.advance(1_000)
+    assert 0 < roll.call_count == attempts < 30, "each attempt flushes the directory on the event loop"
+
+
 def test_seal_applies_to_all_replicas_and_writes_continue():
     cluster, writers = world(51)
     answer = layout(cluster, "seal", "t", partition=1)
