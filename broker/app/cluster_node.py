@@ -495,11 +495,11 @@ class ClusterNode:
         )
         # A range's leader applies retention for all replicas, so another node's full disk counts too.
         if not self.membership.live_nodes().isdisjoint(self.membership.directory.disk_full):
-            self.cleanup.retention_sweeps.flush_now()
+            self.cleanup.hurry_retention()
 
     def _while_disk_is_full(self) -> None:
         self.leaderships.give_up_ranges()
-        self.cleanup.retention_sweeps.flush_now()
+        self.cleanup.hurry_retention()
 
     def _reconfigured(self, config: BrokerConfig) -> None:
         self.topics.reconfigure(config)

@@ -12,7 +12,6 @@ from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
 from raftish.tasks import TaskScope
-from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 
@@ -48,7 +47,6 @@ class HostedReplica:
         self.replica_waiters: ReplicaWaiters | None = None
         """Created by the first write whose `min.insync.replicas` is above the majority."""
         self.deleter: SegmentDeleter | None = None
-        self.compaction: ReplicaCompaction | None = None
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
         self.durable_ends: dict[int, int] = {}
@@ -82,13 +80,6 @@ class HostedReplica:
     def stop_repair(self) -> None:
         if self.repair is not None:
             self.repair.close()
-
-    def stop_cleanup(self) -> None:
-        """Stop retention and compaction of this replica."""
-        if self.deleter is not None:
-            self.deleter.close()
-        if self.compaction is not None:
-            self.compaction.close()
 
     @property
     def name(self) -> str:

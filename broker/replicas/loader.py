@@ -20,7 +20,6 @@ from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
-from storage.cleanup.replica_compaction import ReplicaCompaction
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import DiskGuard
@@ -342,13 +341,8 @@ class ReplicaLoader:
     def _attach(self, hosted: HostedReplica, replica: RangeReplica) -> None:
         # The topic's settings may have changed while the files were being written.
         replica.reconfigure(self._log_config(hosted.record))
-        if hosted.compaction is not None:
-            hosted.compaction.close()
         replica.on_damage = hosted.note_change
         hosted.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
-        hosted.compaction = ReplicaCompaction(
-            self._disk, self._scheduler, replica, hosted.deleter, self._owner.cache
-        )
 
     def _restore(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
         """Queue a snapshot installation, because the leader no longer has the entries that this replica needs."""

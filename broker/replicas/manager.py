@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
@@ -37,6 +38,8 @@ from storage.segment.format import CorruptLog
 from storage.segment.layout import LogConfig
 
 log = logging.getLogger("sealog")
+
+CLEANING_POLL_MS: Final = 100
 
 
 class ReplicaManager:
@@ -74,6 +77,9 @@ class ReplicaManager:
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
         self.deleting: set[int] = set()
         """The groups whose files are being deleted. A replica that returns to this node is opened after that."""
+        self.cleaning: int | None = None
+        """The group whose cleanup job is running. Its directory must not get other segment files meanwhile, because
+        the job would overwrite or remove one that has the name of its own result."""
         self.has_started = False
         """Set once the node has caught up and no replica waits to be opened. Later replicas do not clear it."""
         self.on_fault: Callable[[], None] = lambda: None
@@ -335,7 +341,7 @@ class ReplicaManager:
         self._stop(hosted)
         if hosted.replica is not None:
             hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed}
-        hosted.range = hosted.deleter = hosted.compaction = hosted.replica_waiters = None
+        hosted.range = hosted.deleter = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
 
     async def prepare_for_copy(self, group: int, term: int, loss_term: int) -> None:
@@ -403,7 +409,8 @@ class ReplicaManager:
         self._close_replica(hosted)
 
     def _close_replica(self, hosted: HostedReplica) -> None:
-        hosted.stop_cleanup()
+        if hosted.deleter is not None:
+            hosted.deleter.close()
         group, replica = hosted.number, hosted.replica
         if replica is not None:
             try:
@@ -442,6 +449,9 @@ class ReplicaManager:
         path = directory(group)
 
         def deleted(error: OSError | None) -> None:
+            if self.cleaning == group:
+                self._scheduler.call_later(CLEANING_POLL_MS, deleted, error)
+                return
             self.deleting.remove(group)
             if self._is_closed:
                 return

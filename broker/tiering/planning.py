@@ -107,9 +107,9 @@ def _deletable_below(log: CleanupLog, record: RemoteRecord, number: int) -> int:
     return min(record.end(number), log.last_stable_offset(number))
 
 
-def roll_idle_segments(log: CleanupLog, rules: Rules, now_ms: int) -> None:
-    """Roll the active segments whose records are all older than `local.retention.ms`, so that they get uploaded."""
-    for segment, roll in log.active_segments() if rules.local_retention_ms >= 0 else ():
-        ages = [now_ms - log.newest_ms(extent, now_ms) for extent in extents_of(segment)]
+def roll_idle_segment(log: CleanupLog, rules: Rules, now_ms: int) -> None:
+    """Roll the active segment if its records are all older than `local.retention.ms`, so that it gets uploaded."""
+    if log.leads and rules.local_retention_ms >= 0:
+        ages = [now_ms - log.newest_ms(extent, now_ms) for extent in extents_of(log.replica.active)]
         if ages and min(ages) > rules.local_retention_ms:
-            roll()
+            log.replica.roll()

@@ -235,7 +235,7 @@ class Uploader:
         """Commit at most one manifest. Returns whether to go on at once."""
         checks_retention = self._is_due(progress.retention_ms)
         if checks_retention and topic.rules.uploads:
-            planning.roll_idle_segments(log, topic.rules, self._scheduler.now_ms())
+            planning.roll_idle_segment(log, topic.rules, self._scheduler.now_ms())
         total = sum(log.partition(number).high_watermark for number in log.partition_numbers())
         if (
             checks_retention
@@ -268,7 +268,7 @@ class Uploader:
         try:
             entry = await self._run(partial(jobs.upload, upload))
         except _JobFailed:
-            if log.is_open and segment in log.segments():
+            if log.is_open and segment in log.replica.segments:
                 raise
             return None  # Cleanup or a move has replaced the file meanwhile.
         size_bytes = sum(extent.size_bytes for extent in entry.extents)

@@ -93,8 +93,6 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a job. It lacks the segments that did not fit into `max_keys`."""
 
     segments: list[Rewritten]
-    joined: list[int] = []
-    """The ids of the segments whose content has moved into the one in `segments`."""
     bad_batches: list[BadBatch] = []
 
 

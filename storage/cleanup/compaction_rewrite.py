@@ -15,14 +15,12 @@ caller publishes the new files and then removes the old ones.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from typing import Any
 
 from storage.cleanup.compacted_file import CompactedFile, batch_of, entries_of, open_segment
 from storage.cleanup.compaction_job import BadBatch, Job, JobSegment, Outcome, Rewritten
 from storage.io.disk import Disk
-from storage.segment.files import files_of
-from storage.segment.format import CorruptLog, segment_name
 from storage.segment.scan import ScannedEntry
 from storage.segment.segment_file import Segment
 from storage.segment.sidecar import ResolvedPartition
@@ -34,23 +32,15 @@ from wire.records.encoding import Record, build_batch, iterate_records
 def rewrite(disk: Disk, job: Job) -> Outcome:
     """Write the job's new files and flush them. The process may be killed at any point.
 
-    A job that fails removes its files. If it is killed, the next job or the next start does.
+    The caller removes the files of a job that has failed or was killed.
 
     Raises:
         CorruptLog: An old file is damaged.
         KafkaError: A batch that was compacted before cannot be decoded any more.
         OSError: A read or write failed.
     """
-    try:
-        outcome = _join(disk, job) if job.task == "join" else _Compaction(disk, job).run()
-        disk.flush_dir(job.directory)
-    except (CorruptLog, KafkaError, OSError):
-        # The files may be what fills the disk. The first error is the one to report.
-        for one in job.segments:
-            with suppress(OSError):
-                for path in files_of(disk, f"{job.directory}/{segment_name(one.segment_id, one.becomes)}"):
-                    disk.remove(path)
-        raise
+    outcome = _join(disk, job) if job.task == "join" else _Compaction(disk, job).run()
+    disk.flush_dir(job.directory)
     return outcome
 
 
@@ -217,7 +207,7 @@ class _BatchFilter:
 
 
 def _join(disk: Disk, job: Job) -> Outcome:
-    *others, last = job.segments
+    last = job.segments[-1]
     with ExitStack() as files:
         olds = [files.enter_context(closing(open_segment(disk, job.directory, one))) for one in job.segments]
         new = files.enter_context(
@@ -241,7 +231,7 @@ def _join(disk: Disk, job: Job) -> Outcome:
         size_bytes=size_bytes,
         cleaned_ms=max((one.cleaned_ms for one in job.segments if one.cleaned_ms is not None), default=None),
     )
-    return Outcome(segments=[joined], joined=[one.segment_id for one in others])
+    return Outcome(segments=[joined])
 
 
 def _joined_outcomes(segments: Sequence[JobSegment]) -> dict[int, ResolvedPartition]:

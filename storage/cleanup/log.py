@@ -9,15 +9,13 @@ segment, and it is the unit in which retention and compaction decide.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import pairwise
-from typing import Final, NamedTuple
+from collections.abc import Iterator
+from typing import Final
 from uuid import UUID
 
 from storage.cleanup.policy import CleanupPolicy
-from storage.cleanup.replica_compaction import Generations, ReplicaCompaction
 from storage.log.partition import PartitionLog
-from storage.log.replicated.compacted_names import Compacted
+from storage.log.replicated.replica import RangeReplica
 from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.sidecar import Aborted, ResolvedPartition
 
@@ -25,22 +23,14 @@ ROLL_OVERLAP_MS: Final = 60_000
 """A segment may still take appends for a moment after its successor was created, for example during a split."""
 
 
-class ActiveSegment(NamedTuple):
-    """A segment that this node appends to, and the function that starts to replace it."""
-
-    segment: Segment
-    roll: Callable[[], object]
-
-
 class CleanupLog(ABC):
     """A replica's segments and partitions. The subclass adds what only the node knows, such as the settings."""
 
-    def __init__(self, topic: str, topic_id: UUID, compaction: ReplicaCompaction) -> None:
+    def __init__(self, topic: str, topic_id: UUID, replica: RangeReplica) -> None:
         self.topic = topic
         self.topic_id = topic_id
-        self.compaction = compaction
-        self.replica = compaction.replica
-        self.directory = self.replica.directory
+        self.replica = replica
+        self.directory = replica.directory
 
     @property
     @abstractmethod
@@ -49,13 +39,11 @@ class CleanupLog(ABC):
 
     @property
     @abstractmethod
-    def may_rewrite(self) -> bool:
-        """Whether a cleanup job may start now."""
+    def leads(self) -> bool:
+        """Whether this node leads the range and has committed an entry in its term. Only then does it roll segments."""
 
     @abstractmethod
     def policy(self) -> CleanupPolicy: ...
-
-    # Partitions.
 
     def partition_numbers(self) -> range:
         return range(self.replica.first, self.replica.last + 1)
@@ -74,45 +62,9 @@ class CleanupLog(ABC):
     def has_older_remote_records(self, number: int) -> bool:
         """Whether the partition's log begins in tiered storage, before the local log."""
 
-    # Segments.
-
-    def segments(self) -> Sequence[Segment]:
-        """Return all segments, parents before children."""
-        return self.replica.segments
-
-    @abstractmethod
-    def active_segments(self) -> Sequence[ActiveSegment]:
-        """Return the segments that this node may roll. A follower has none."""
-
-    def compaction_states(self) -> Mapping[Segment, Compacted]:
-        """Return what cleanup jobs have recorded. A segment that no job has seen may be absent."""
-        names = self.replica.names
-        slots = ((segment, self.replica.slot_of(segment)) for segment in self.replica.segments)
-        return {segment: names[slot] for segment, slot in slots if slot in names}
-
-    def join_parents(self) -> Mapping[Segment, Segment]:
-        """Map each segment that directly continues another one, with the same partitions, to that one."""
-        replica = self.replica
-        return {
-            segment: parent
-            for parent, segment in pairwise(replica.segments)
-            if segment.header.parents == (parent.segment_id,)
-            and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
-            and replica.spans_of(segment) == replica.spans_of(parent)
-        }
-
-    def next_generations(self, segments: Sequence[Segment]) -> list[int]:
-        """Return an unused generation number for a new file of each segment."""
-        generations = Generations(self.replica)
-        return [generations.next(segment.segment_id) for segment in segments]
-
     @abstractmethod
     def pinned_segments(self) -> set[Segment]:
         """Return the sealed segments that must not be rewritten now."""
-
-    def is_ancestor(self, segment: Segment) -> bool:
-        """Whether the segment is a hard link inherited from a split or merge, of which only some partitions count."""
-        return self.replica.is_ancestor(segment)
 
     # Derived state.
 
@@ -161,7 +113,7 @@ class CleanupLog(ABC):
         if extent.untimed_seen_ms is None:
             rolled = (
                 later.header.created_ms + ROLL_OVERLAP_MS
-                for later in self.segments()
+                for later in self.replica.segments
                 if later.segment_id > extent.segment.segment_id
                 and later.header.first <= extent.partition <= later.header.last
             )

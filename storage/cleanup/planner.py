@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
+from itertools import pairwise
 from typing import Final, NamedTuple
 
 from storage.cleanup.compaction import Candidate, Choice, Extent, choose, is_clean, tombstones_expired
-from storage.cleanup.compaction_job import Job, JobSegment
+from storage.cleanup.compaction_job import BadBatch, Job, JobSegment
 from storage.cleanup.log import CleanupLog, extents_of
 from storage.cleanup.policy import CleanupPolicy
-from storage.cleanup.retention import has_live_records
 from storage.log.replicated.compacted_names import Compacted
+from storage.log.replicated.log_start import droppable
+from storage.log.replicated.replica import RangeReplica
 from storage.segment.format import HEADER_BLOCK_BYTES
 from storage.segment.segment_file import Segment
 
@@ -36,18 +39,18 @@ class Plan(NamedTuple):
 
 
 def plan_job(
-    log: CleanupLog, now_ms: int, *, limits: JobLimits, bad_offsets: Mapping[int, int]
+    log: CleanupLog, now_ms: int, *, limits: JobLimits, bad_batches: Mapping[int, BadBatch]
 ) -> Plan | None:
     """Return the next job for a log, or None if there is nothing to do. Does no I/O.
 
     Args:
-        bad_offsets: By partition, the offset of a batch that cannot be decoded. Compaction stops before its segment.
+        bad_batches: By partition, a batch that cannot be decoded. Compaction stops before its segment.
     """
     policy = log.policy()
-    segments = log.segments() if policy.compact else _trim_or_join_candidates(log, policy)
+    segments = _relevant_segments(log, policy)
     if not segments:
         return None
-    candidates = _describe(log, segments, policy, now_ms, bad_offsets)
+    candidates = _describe(log, segments, policy, now_ms, bad_batches)
     choice = choose(candidates, policy, now_ms)
     if choice is None:
         return None
@@ -66,13 +69,13 @@ def plan_job(
 
 def has_candidates(log: CleanupLog) -> bool:
     """Return False if `plan_job` cannot find work at any later time, unless the log or its policy changes."""
-    policy = log.policy()
-    segments = log.segments() if policy.compact else _trim_or_join_candidates(log, policy)
-    return any(segment.state == "SEALED" for segment in segments)
+    return any(segment.state == "SEALED" for segment in _relevant_segments(log, log.policy()))
 
 
-def _trim_or_join_candidates(log: CleanupLog, policy: CleanupPolicy) -> list[Segment]:
-    """Return the few segments of an uncompacted topic that could need work, without visiting every extent."""
+def _relevant_segments(log: CleanupLog, policy: CleanupPolicy) -> Sequence[Segment]:
+    """Return the segments that could need work. An uncompacted topic has few, and not every extent is visited."""
+    if policy.compact:
+        return log.replica.segments
     partly_expired: set[Segment] = set()
     for number in log.partition_numbers():
         partition = log.partition(number)
@@ -83,11 +86,11 @@ def _trim_or_join_candidates(log: CleanupLog, policy: CleanupPolicy) -> list[Seg
     has_limits = policy.deletes_by_age or policy.deletes_by_size
     return [
         segment
-        for segment in log.segments()
+        for segment in log.replica.segments
         if segment in partly_expired
         or segment.generation
         or (segment.state == "SEALED" and not segment.runs)
-        or (has_limits and log.is_ancestor(segment))
+        or (has_limits and log.replica.is_ancestor(segment))
     ]
 
 
@@ -96,24 +99,26 @@ def _describe(
     segments: Sequence[Segment],
     policy: CleanupPolicy,
     now_ms: int,
-    bad_offsets: Mapping[int, int],
+    bad_batches: Mapping[int, BadBatch],
 ) -> list[Candidate]:
     @cache
     def cleanable_offset(partition: int) -> int:
         offset = log.cleanable_offset(partition)
-        return min(offset, bad_offsets.get(partition, offset))
+        return min(offset, bad_batches[partition].base_offset) if partition in bad_batches else offset
 
-    states, parents = log.compaction_states(), log.join_parents()
-    unavailable = log.pinned_segments() | _about_to_be_deleted(log)
+    replica = log.replica
+    parents = _join_parents(replica)
+    # Rewriting a segment that retention is about to delete would be wasted.
+    unavailable = log.pinned_segments().union(droppable(replica))
     numbers = {segment: number for number, segment in enumerate(segments)}
     candidates = []
     for segment, number in numbers.items():
-        state = states.get(segment, NEVER_CLEANED)
+        state = replica.names.get(replica.slot_of(segment), NEVER_CLEANED)
         dirty = set(state.dirty)
         live = [extent for extent in extents_of(segment) if not log.is_expired(extent)]
         own_bytes = sum(extent.size_bytes for extent in extents_of(segment))
         live_bytes = sum(extent.size_bytes for extent in live)
-        is_ancestor = log.is_ancestor(segment)
+        is_ancestor = replica.is_ancestor(segment)
         foreign_bytes = _foreign_bytes(segment, own_bytes, live_bytes, policy) if is_ancestor else 0
         was_seen = segment.generation > 0 or state.cleaned_ms is not None or not segment.runs
         extents = [
@@ -143,21 +148,27 @@ def _describe(
     return candidates
 
 
-def _about_to_be_deleted(log: CleanupLog) -> set[Segment]:
-    """Return the leading segments without live records. Retention deletes them, so a rewrite would be wasted.
-
-    The newest sealed segment is not among them: it may stay for the producer state in its footer.
-    """
-    segments = log.segments()
-    continued = {
-        parent for segment in segments if segment.state == "SEALED" for parent in segment.header.parents
+def _join_parents(replica: RangeReplica) -> dict[Segment, Segment]:
+    """Map each segment that directly continues another one, with the same partitions, to that one."""
+    return {
+        segment: parent
+        for parent, segment in pairwise(replica.segments)
+        if segment.header.parents == (parent.segment_id,)
+        and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
+        and replica.spans_of(segment) == replica.spans_of(parent)
     }
-    found = set()
+
+
+def next_generations(replica: RangeReplica, segments: Sequence[Segment]) -> Iterator[int]:
+    """Yield a generation for a new file of each segment, so that it never reuses the name of an earlier file."""
+    highest: Counter[int] = Counter()
+    for segment in replica.segments:
+        highest[segment.segment_id] = max(highest[segment.segment_id], segment.generation)
+    for (segment_id, _), state in replica.names.items():
+        highest[segment_id] = max(highest[segment_id], state.generation)
     for segment in segments:
-        if segment.segment_id not in continued or has_live_records(log, segment):
-            break
-        found.add(segment)
-    return found
+        highest[segment.segment_id] += 1
+        yield highest[segment.segment_id]
 
 
 def _foreign_bytes(segment: Segment, own_bytes: int, live_bytes: int, policy: CleanupPolicy) -> int:
@@ -175,7 +186,7 @@ def _job_segments(
     log: CleanupLog, segments: Sequence[Segment], candidates: Sequence[Candidate], choice: Choice, now_ms: int
 ) -> list[JobSegment]:
     policy = log.policy()
-    generations = log.next_generations([segments[number] for number in choice.segments])
+    generations = next_generations(log.replica, [segments[number] for number in choice.segments])
     # A join of anything but clean segments counts as never compacted.
     keeps_state = choice.task != "join" or all(is_clean(candidates[number]) for number in choice.segments)
     found = []
@@ -186,7 +197,7 @@ def _job_segments(
                 segment_id=segment.segment_id,
                 generation=segment.generation,
                 becomes=generation,
-                is_ancestor=log.is_ancestor(segment),
+                is_ancestor=log.replica.is_ancestor(segment),
                 partitions=partitions,
                 dirty=frozenset(extent.partition for extent in candidate.extents if extent.dirty),
                 cleaned_ms=candidate.cleaned_ms if keeps_state else None,

@@ -7,35 +7,8 @@ expired is rewritten (`storage.cleanup.compaction`). See docs/concepts/retention
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
-
-from storage.cleanup.log import ActiveSegment, CleanupLog, extents_of
+from storage.cleanup.log import CleanupLog, extents_of
 from storage.cleanup.policy import CleanupPolicy
-from storage.io.clock import Periodic, Scheduler
-from storage.segment.segment_file import Segment
-
-HURRIED_INTERVAL_MS: Final = 5_000
-
-
-class RetentionSweeps:
-    """Calls `sweep` every `interval_ms`, and more often while a disk is full."""
-
-    def __init__(self, scheduler: Scheduler, interval_ms: int, sweep: Callable[[], None]) -> None:
-        self._scheduler = scheduler
-        self._sweep = sweep
-        self._hurry_after_ms = 0
-        self._periodic = Periodic(scheduler, interval_ms, sweep)
-
-    def close(self) -> None:
-        self._periodic.close()
-
-    def flush_now(self) -> None:
-        """Sweep now, at most once per `HURRIED_INTERVAL_MS`, so that a lowered limit frees a full disk at once."""
-        now_ms = self._scheduler.monotonic_ms()
-        if now_ms >= self._hurry_after_ms:
-            self._hurry_after_ms = now_ms + HURRIED_INTERVAL_MS
-            self._sweep()
 
 
 def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:
@@ -75,40 +48,30 @@ def retained_from(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: i
     return start
 
 
-def roll_old_segments(log: CleanupLog, now_ms: int) -> bool:
-    """Roll the active segments that have reached `segment.ms` or `max.compaction.lag.ms`; return whether any had."""
-    due = old_segments(log, now_ms)
-    for one in due:
-        one.roll()
-    return bool(due)
+def roll_old_segment(log: CleanupLog, now_ms: int) -> bool:
+    """Roll the active segment if `has_old_segment`, and return that."""
+    is_due = has_old_segment(log, now_ms)
+    if is_due:
+        log.replica.roll()
+    return is_due
 
 
-def old_segments(log: CleanupLog, now_ms: int) -> list[ActiveSegment]:
-    """Return the active segments that `roll_old_segments` would roll at `now_ms`."""
-    policy = log.policy()
+def has_old_segment(log: CleanupLog, now_ms: int) -> bool:
+    """Whether this node leads, and the active segment has reached `segment.ms` or `max.compaction.lag.ms`."""
+    policy, segment = log.policy(), log.replica.active
     # Only sealed segments are compacted, so the compaction deadline limits the active segment's age too.
     max_age_ms = min(policy.segment_ms, policy.max_compaction_lag_ms) if policy.compact else policy.segment_ms
-    return [
-        one
-        for one in log.active_segments()
-        if now_ms - one.segment.header.created_ms >= max_age_ms and any(extents_of(one.segment))
-    ]
+    return log.leads and now_ms - segment.header.created_ms >= max_age_ms and any(extents_of(segment))
 
 
-def roll_expired_segments(log: CleanupLog) -> None:
-    """Roll the active segments that are mostly expired, so that their space can be freed."""
-    for segment, roll in log.active_segments():
-        expired_bytes = sum(extent.size_bytes for extent in extents_of(segment) if log.is_expired(extent))
-        total_bytes = sum(extent.size_bytes for extent in extents_of(segment))
-        if is_mostly_expired(expired_bytes, total_bytes - expired_bytes):
-            roll()
+def roll_expired_segment(log: CleanupLog) -> None:
+    """Roll the active segment if this node leads and the segment is mostly expired, so that its space can be freed."""
+    extents = list(extents_of(log.replica.active)) if log.leads else []
+    expired_bytes = sum(extent.size_bytes for extent in extents if log.is_expired(extent))
+    if is_mostly_expired(expired_bytes, sum(extent.size_bytes for extent in extents) - expired_bytes):
+        log.replica.roll()
 
 
 def is_mostly_expired(expired_bytes: int, live_bytes: int) -> bool:
     """Whether a segment is worth rewriting: the copy must free at least as many bytes as it writes."""
     return expired_bytes > 0 and expired_bytes >= live_bytes
-
-
-def has_live_records(log: CleanupLog, segment: Segment) -> bool:
-    """Whether any partition has batches in the segment at or above its log start offset."""
-    return not all(log.is_expired(extent) for extent in extents_of(segment))

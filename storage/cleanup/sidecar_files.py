@@ -79,7 +79,7 @@ class SidecarFiles:
         present = {f"{log.directory}/{name}" for name in self._disk.list(log.directory)}
         missing = [
             segment
-            for segment in log.segments()
+            for segment in log.replica.segments
             if segment.state == "SEALED" and sidecar_path(segment.path) not in present
         ]
         ready = [segment for segment in islice(missing, SEGMENTS_PER_STEP) if log.is_settled(segment)]
@@ -91,7 +91,7 @@ class SidecarFiles:
 
     def _write(self, log: CleanupLog, segment: Segment) -> None:
         def wanted() -> bool:
-            return log.is_open and segment in log.segments()
+            return log.is_open and segment in log.replica.segments
 
         def done(error: OSError | None) -> None:
             self._writer = None

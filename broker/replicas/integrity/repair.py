@@ -113,8 +113,7 @@ class ReplicaRepair:
         hosted.repair = None
 
     async def _take_offline(self, hosted: HostedReplica) -> None:
-        # A running cleanup job could overwrite a copied file that has the name of its own result.
-        while hosted.compaction is not None and hosted.compaction.is_working:
+        while self._manager.cleaning == hosted.number:
             await sleep(self._scheduler, POLL_MS)
         self._manager.take_offline(hosted)
 

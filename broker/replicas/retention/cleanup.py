@@ -13,28 +13,23 @@ from typing import Final
 
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.retention.cleaner import Cleaner
 from broker.replicas.retention.cleanup_log import ReplicaLog
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
-from storage.cleanup.cleaner import Cleaner
 from storage.cleanup.compaction_job import Worker
 from storage.cleanup.log_start_files import LogStartFiles
-from storage.cleanup.planner import JobLimits, has_candidates
-from storage.cleanup.retention import (
-    RetentionSweeps,
-    new_log_starts,
-    old_segments,
-    roll_expired_segments,
-    roll_old_segments,
-)
+from storage.cleanup.planner import has_candidates
+from storage.cleanup.retention import has_old_segment, new_log_starts, roll_expired_segment, roll_old_segment
 from storage.cleanup.sidecar_files import SidecarFiles
-from storage.io.clock import Scheduler
+from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk
 from wire.errors import KafkaError
 
 logger = logging.getLogger("sealog")
 
 CHECK_AGAIN_MS: Final = 1_000
+HURRIED_INTERVAL_MS: Final = 5_000
 RANGES_PER_ITERATION: Final = 200
 """A retention sweep lets the event loop run after this many ranges."""
 
@@ -65,28 +60,24 @@ class ReplicaCleanup:
         self._sidecar_files = SidecarFiles(disk, scheduler)
         self._log_start_files = LogStartFiles(disk, scheduler)
         config = topics.config
-        self.retention_sweeps = RetentionSweeps(
+        self._hurry_after_ms = 0
+        self._retention_sweeps = Periodic(
             scheduler, config.retention_check_interval_ms, self._apply_retention
         )
-        self.cleaner: Cleaner[ReplicaLog] = Cleaner(
-            scheduler,
-            worker,
-            self._cleanable_logs,
-            lambda log: self.changed(log.hosted.number),
-            interval_ms=config.compaction_interval_ms,
-            limits=JobLimits(config.limits.compaction_keys, config.disk_reserve_bytes),
+        self.cleaner = Cleaner(
+            disk, scheduler, config, replica_manager, worker, self._cleanable_logs, self.changed
         )
 
     def close(self) -> None:
         self._is_closed = True
-        self.retention_sweeps.close()
+        self._retention_sweeps.close()
         self.cleaner.close()
         self._sidecar_files.close()
         self._log_start_files.close()
 
     def _log_of(self, hosted: HostedReplica) -> ReplicaLog | None:
         topic = self._topics.get(hosted.record.topic)
-        if topic is None or topic.id.bytes != hosted.record.topic_id or hosted.compaction is None:
+        if topic is None or topic.id.bytes != hosted.record.topic_id or hosted.deleter is None:
             return None
         log = ReplicaLog(hosted, topic, self._replica_manager, self._topics)
         return log if log.is_open else None
@@ -121,6 +112,13 @@ class ReplicaCleanup:
 
     # Retention.
 
+    def hurry_retention(self) -> None:
+        """Sweep now, at most once per `HURRIED_INTERVAL_MS`, so that a lowered limit frees a full disk at once."""
+        now_ms = self._scheduler.monotonic_ms()
+        if now_ms >= self._hurry_after_ms:
+            self._hurry_after_ms = now_ms + HURRIED_INTERVAL_MS
+            self._apply_retention()
+
     def _apply_retention(self) -> None:
         self._sweep(list(self._replica_manager.hosted.values()))
 
@@ -135,9 +133,9 @@ class ReplicaCleanup:
                 continue
             if self._needs_cleaner(log):
                 self._cleanable.add(hosted.number)
-            if hosted.deleter is not None and not hosted.record.retired:
+            if not hosted.record.retired:
                 # The newest sealed segment is always kept, and may have been superseded since the last sweep.
-                hosted.deleter.drop()
+                log.deleter.drop()
             if not log.leads or hosted.number in self._moving:
                 continue
             starts = new_log_starts(log, self._scheduler.now_ms())
@@ -151,8 +149,8 @@ class ReplicaCleanup:
         self._moving.discard(log.hosted.number)
         if error is not None:
             logger.info("%s: retention will be retried: %s", log.directory, error)
-        if log.is_open and not roll_old_segments(log, self._scheduler.now_ms()):
-            roll_expired_segments(log)
+        if log.is_open and not roll_old_segment(log, self._scheduler.now_ms()):
+            roll_expired_segment(log)
 
     # Compaction.
 
@@ -169,4 +167,4 @@ class ReplicaCleanup:
 
     def _needs_cleaner(self, log: ReplicaLog) -> bool:
         next_sweep_ms = self._scheduler.now_ms() + self._topics.config.retention_check_interval_ms
-        return has_candidates(log) or bool(old_segments(log, next_sweep_ms))
+        return has_candidates(log) or has_old_segment(log, next_sweep_ms)

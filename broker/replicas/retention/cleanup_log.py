@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.core.progress import Stage as Sending
-from storage.cleanup.log import ActiveSegment, CleanupLog
+from storage.cleanup.log import CleanupLog
 from storage.cleanup.policy import CleanupPolicy
 from storage.segment.segment_file import Segment
 
@@ -23,10 +21,12 @@ class ReplicaLog(CleanupLog):
         replica_manager: ReplicaManager,
         topics: RangeTopics,
     ) -> None:
-        assert hosted.compaction is not None
+        assert hosted.replica is not None
+        assert hosted.deleter is not None
+        super().__init__(topic.name, topic.id, hosted.replica)
         self.hosted = hosted
         self.owner = topic
-        super().__init__(topic.name, topic.id, hosted.compaction)
+        self.deleter = hosted.deleter
         self._replica_manager = replica_manager
         self._topics = topics
 
@@ -43,7 +43,6 @@ class ReplicaLog(CleanupLog):
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads the range and has committed an entry in its term."""
         group = self.hosted.range
         return (
             group is not None
@@ -54,10 +53,11 @@ class ReplicaLog(CleanupLog):
 
     @property
     def may_rewrite(self) -> bool:
+        """Whether a cleanup job may start now."""
         restores, number = self._replica_manager.restores, self.hosted.number
         # The successors of a split or merge are about to link to the files, or another node is copying them.
         is_shared = bool(self.hosted.record.becomes) or self.replica.is_retired or restores.is_served(number)
-        return self.compaction.may_begin and not is_shared and not restores.is_replacing(number)
+        return self.deleter.is_idle and not is_shared and not restores.is_replacing(number)
 
     def policy(self) -> CleanupPolicy:
         return self.owner.rules.cleanup
@@ -68,9 +68,6 @@ class ReplicaLog(CleanupLog):
     def has_older_remote_records(self, number: int) -> bool:
         partition = self.owner.partitions[number]
         return partition.earliest_offset < partition.log_start_offset
-
-    def active_segments(self) -> Sequence[ActiveSegment]:
-        return [ActiveSegment(self.replica.active, self.replica.roll)] if self.leads else []
 
     def pinned_segments(self) -> set[Segment]:
         """A rewritten segment leaves the Raft log, so a follower that still needed it would need a snapshot."""

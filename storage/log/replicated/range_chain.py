@@ -36,7 +36,7 @@ class RangeChain(RangeReader):
         self.identity = identity
         self.directory = identity.directory
         self.names: Names = {}
-        """The compaction state of the segments; see `storage.cleanup.replica_compaction`."""
+        """The compaction state of the segments; see `broker.replicas.retention.replica_compaction`."""
         self._segments = segments
         self._active = segments[-1]
         self._commit_index = commit_index

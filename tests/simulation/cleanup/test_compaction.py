@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from tests.simulation.admin.test_reassignments import finish, reassign
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.mutants.compaction_mutants import compacts_past_an_uncleanable_segment
-from tests.support.sim.producer import batches, fetch_one
+from tests.support.sim.producer import batches, fetch_one, read_all
 from wire.errors import ErrorCode
 from wire.records.batch import BATCH_HEADER_SIZE, pack_batch, parse_header
 from wire.records.encoding import Record, build_batch
@@ -183,6 +184,29 @@ def test_a_busy_topic_does_not_keep_a_quiet_one_waiting(world: World) -> None:
         world.advance(1_000)
     assert all(topics[:3] == ["busy", "t", "busy"] for topics in turns.values()), turns
     assert world.read(0) == [NEW]
+
+
+def test_a_slow_job_does_not_touch_a_replica_that_has_left_and_returned() -> None:
+    """The returning replica copies a compacted file that has the name of the job's result."""
+    world = World(3)
+    settings = {key: str(value) for key, value in COMPACT.items()}
+    assert world.create("t", assignment=[[1]], settings=settings) is ErrorCode.none
+    world.advance(500)
+    worker, held = world.node(1).cleanup.cleaner._worker, []
+    run, worker.run = worker.run, lambda *job: held.append(job)
+    world.write(0, OLD, NEW)
+    world.seal()
+    world.advance(1_000)
+    for node in (2, 1):
+        assert reassign(world, {0: [node]}) == [ErrorCode.none]
+        world.advance(5_000)
+    (job,) = held
+    run(*job)
+    finish(world)
+    world.seal()  # This flushes the directory.
+    world.restart()
+    assert world.replicas("t") == [[1]]
+    assert read_all(world.client(1), "t", 0)[0] == [NEW[1]]
 
 
 def test_a_damaged_segment_is_not_replaced_by_a_shorter_one(world: World) -> None:

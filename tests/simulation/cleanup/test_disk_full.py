@@ -6,7 +6,7 @@ import errno
 
 import pytest
 
-from storage.cleanup.retention import HURRIED_INTERVAL_MS
+from broker.replicas.retention.cleanup import HURRIED_INTERVAL_MS
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import topic_replicas
 from tests.support.sim.disk import TOTAL_BYTES
@@ -133,6 +133,7 @@ def test_a_cleanup_job_leaves_the_reserve_alone_and_removes_its_files(world: Wor
     fill_disk(world, 0, "statvfs")
     world.advance(2_500)
     assert "disk_reserve_bytes" in world.node(0).cleanup.cleaner.problems[0]
+    world.scheduler.run_until(lambda: world.node(0).replica_manager.cleaning is None)
     assert world.paths(0) == before
     free_disk(world, 0)
     world.advance(1_500)

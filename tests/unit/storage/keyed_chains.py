@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
+from unittest import mock
 
+from broker.replicas.retention.replica_compaction import ReplicaCompaction
+from raftish.tasks import Task
 from storage.cleanup.compaction_job import Job, JobSegment, Outcome
 from storage.cleanup.compaction_rewrite import rewrite
-from storage.cleanup.planner import NEVER_CLEANED
-from storage.cleanup.replica_compaction import Generations, ReplicaCompaction
+from storage.cleanup.planner import NEVER_CLEANED, next_generations
 from storage.log.replicated.compacted_names import Compacted
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
@@ -86,7 +88,9 @@ def job_of(
     max_keys: int = 1000,
 ) -> Job:
     """Build a compaction job. `dirty` and `over` are segment ids, and `join` lists the segments to join."""
-    becomes = Generations(replica)
+    segments = [
+        one for one in replica.segments if one.state == "SEALED" and (not join or one.segment_id in join)
+    ]
 
     def state(segment: Segment) -> Compacted:
         return replica.names.get(replica.slot_of(segment), NEVER_CLEANED)
@@ -99,7 +103,7 @@ def job_of(
             JobSegment(
                 segment_id=one.segment_id,
                 generation=one.generation,
-                becomes=becomes.next(one.segment_id),
+                becomes=becomes,
                 is_ancestor=replica.is_ancestor(one),
                 partitions=frozenset(one.indexes),
                 dirty=frozenset(one.indexes if dirty is None or one.segment_id in dirty else ()),
@@ -111,24 +115,29 @@ def job_of(
                     for number, index in one.indexes.items()
                 },
             )
-            for one in replica.segments
-            if one.state == "SEALED" and (not join or one.segment_id in join)
+            for one, becomes in zip(segments, next_generations(replica, segments), strict=True)
         ],
         max_keys=max_keys,
     )
 
 
+def start_job(chain: Any, **more: Any) -> tuple[Task[Outcome], Callable[[], None]]:
+    """Start a job on `chain`, which provides a disk, a scheduler, a replica and its compaction.
+
+    Returns:
+        The running job, and a function that does the worker's part.
+    """
+    job, worker = job_of(chain.replica, **more), mock.Mock()
+    task = Task(chain.compaction.run(job, worker, lambda: True))
+    return task, lambda: worker.run.call_args.args[1](rewrite(chain.disk, job))
+
+
 def compact(chain: Any, **more: Any) -> Outcome:
-    """Run a job on `chain`, which provides a disk, a scheduler, a replica and its compaction."""
-    chain.compaction.begin()
-    job = job_of(chain.replica, **more)
-    outcome = rewrite(chain.disk, job)
-    told: list[Any] = []
-    joined = [(one.segment_id, one.generation) for one in job.segments[:-1]] if job.task == "join" else []
-    chain.compaction.adopt(outcome.segments, told.append, joined=joined)
-    chain.scheduler.run_until(lambda: bool(told), max_ms=1000)
-    assert told == [None]
-    return outcome
+    """Run a job to its end."""
+    task, work = start_job(chain, **more)
+    work()
+    chain.scheduler.run_until(lambda: task.is_done, max_ms=1000)
+    return task.result()
 
 
 def records(replica: Any) -> dict[int, list[tuple[int, bytes | None, bytes | None]]]:

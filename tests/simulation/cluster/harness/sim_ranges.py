@@ -55,7 +55,7 @@ class Relay:
 
 
 class SimCompaction:
-    """A `broker.replicas.single.compactor.Worker` that delays both the rewrite and its callback at random."""
+    """A `storage.cleanup.compaction_job.Worker` that delays both the rewrite and its callback at random."""
 
     def __init__(self, cluster, node, life):
         self.cluster = cluster

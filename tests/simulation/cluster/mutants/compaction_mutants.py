@@ -10,8 +10,9 @@ import sys
 from collections.abc import Iterator
 from unittest import mock
 
+from broker.replicas.retention import replica_compaction
 from broker.replicas.retention.cleanup_log import ReplicaLog
-from storage.cleanup import compaction_rewrite, replica_compaction
+from storage.cleanup import compaction_rewrite
 from storage.log.replicated import ancestry, compacted_names, install_snapshot
 from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.log.replicated.range_chain import RangeChain
@@ -78,9 +79,9 @@ def publishes_only_the_last_file() -> Iterator[None]:
     """Only the last file that a compaction wrote is added to the list of compacted files."""
     named_by = fault_point("compaction.published-files").function
 
-    def last_one(self, rewritten):  # type: ignore[no-untyped-def]
-        names = named_by(self, rewritten)
-        for one in rewritten[:-1]:
+    def last_one(self, results, parts):  # type: ignore[no-untyped-def]
+        names = named_by(self, results, parts)
+        for _, one in results[:-1]:
             names.pop((one.segment_id, 0))
         return names
 

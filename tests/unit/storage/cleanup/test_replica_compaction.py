@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from storage.cleanup.compaction_rewrite import rewrite
 from storage.log.replicated.compacted_names import read_names
 from storage.recovery.check import check_directory
 from storage.segment.format import CorruptLog, segment_name
@@ -19,9 +18,9 @@ from tests.unit.storage.keyed_chains import (
     PER_SEGMENT,
     KeyedChain,
     compact,
-    job_of,
     last_values,
     records,
+    start_job,
 )
 from tests.unit.storage.replica_chains import aside_of, content, copy_sealed
 from tests.unit.storage.replica_model import FOLDER, open_one, states
@@ -189,15 +188,15 @@ def test_nothing_is_dropped_while_files_are_being_replaced() -> None:
     for segment in chain.replica.segments[:2]:
         for partition, end in segment.end_offsets().items():
             chain.replica.partition(partition).advance_log_start(end)
-    chain.compaction.begin()
-    assert not chain.compaction.may_begin
+    _, work = start_job(chain)
+    assert not chain.deleter.is_idle
     assert chain.deleter.drop() == ()
     idle: list[Any] = []
     chain.deleter.when_idle(idle.append)
     chain.scheduler.advance(100)
     assert not idle
-    chain.compaction.give_up()
-    chain.scheduler.advance(10)
+    work()
+    chain.scheduler.advance(100)
     assert idle == [None]
     assert chain.deleter.drop() == [1, 2]
 
@@ -224,12 +223,12 @@ def test_tombstones_stay_until_they_expire() -> None:
 def test_closing_during_adoption_tells_the_caller() -> None:
     """The node runs one job at a time, so a caller that waited for ever would stop all compaction."""
     chain = KeyedChain(3)
-    chain.compaction.begin()
-    errors: list[Exception | None] = []
-    chain.compaction.adopt(rewrite(chain.disk, job_of(chain.replica)).segments, errors.append)
-    chain.compaction.close()
+    task, work = start_job(chain)
+    work()
+    chain.replica.close()
     chain.scheduler.advance(100)
-    assert [type(error) for error in errors] == [OSError]
+    with pytest.raises(OSError, match="closed"):
+        task.result()
 
 
 def test_aborted_records_are_removed_once_their_transaction_is_resolved() -> None:
@@ -253,17 +252,18 @@ def test_aborted_records_are_removed_once_their_transaction_is_resolved() -> Non
 def test_disk_error_changes_nothing_or_fails_the_replica(what: str) -> None:
     chain = KeyedChain()
     before = records(chain.replica)
-    chain.compaction.begin()
-    outcome = rewrite(chain.disk, job_of(chain.replica))
-    chain.disk.fail(what, {"flush_dir": "", "remove": ".seg"}.get(what, "compacted"))
-    told: list[Any] = []
-    chain.compaction.adopt(outcome.segments, told.append)
+    task, work = start_job(chain)
+    # The worker flushes the directory too.
+    path = {"flush_dir": "", "remove": ".seg"}.get(what, "compacted")
+    chain.disk.fail(what, path, after=int(what == "flush_dir"))
+    work()
     chain.scheduler.advance(1000)
     if what == "remove":
-        assert told == [None]
+        task.result()
         assert len(records(chain.replica)[0]) < len(before[0])
     else:
-        assert isinstance(told[0], OSError)
+        with pytest.raises(OSError, match="Errno 5"):
+            task.result()
         assert records(chain.replica) == before
         assert chain.replica.state == ("FAILED" if what == "rename" else "OPEN")
         assert chain.deleter.is_idle == (what != "rename")

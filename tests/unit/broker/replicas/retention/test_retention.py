@@ -230,7 +230,7 @@ def world_that_begins_to_delete() -> SimNode:
         world.scheduler.advance(100)
         seal(world)
     assert change(world.client(), TOPIC, "t", [("retention.bytes", SET, "1000")])[0] is ErrorCode.none
-    world.member.cleanup.retention_sweeps.flush_now()
+    world.member.cleanup.hurry_retention()
     return world
 
 

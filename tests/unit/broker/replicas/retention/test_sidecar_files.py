@@ -192,7 +192,7 @@ def test_a_power_cut_at_every_change_while_retention_removes_both() -> None:
         write_rounds(world, 2)
         world.scheduler.advance(4_000)
         assert all_resolved(world)
-        world.member.cleanup.retention_sweeps.flush_now()
+        world.member.cleanup.hurry_retention()
         if not cut_at(world, change):
             break
         cuts += 1
