@@ -14,18 +14,16 @@ The segment's owner supplies the outcomes.
 
 from __future__ import annotations
 
-import contextlib
 import struct
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
 import msgpack
 from crc32c import crc32c
 
-from storage.io.clock import Scheduler
-from storage.io.disk import Disk, File
-from storage.io.small_files import create_anew, read_file
+from storage.io.disk import Disk
+from storage.io.small_files import read_file, replace_file
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, UnknownFormat, sidecar_path
 
 SIDECAR_VERSION: Final = 1
@@ -86,109 +84,21 @@ def _pieces(owner: Owner, partitions: Partitions) -> Iterator[bytes]:
             yield msgpack.packb([partition, found.first, found.end, flat])
 
 
-def write_steps(
-    disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions
-) -> Iterator[File]:
-    """Write the sidecar under its temporary name, yielding the open file after each piece. Raises OSError."""
-    file = create_anew(disk, sidecar_path(segment_path) + TEMPORARY_SUFFIX)
-    try:
-        position = SIDECAR_HEADER_BYTES
-        crc = 0
-        for piece in _pieces(owner, partitions):
-            crc = crc32c(piece, crc)
-            position += file.pwritev((piece,), position)
-            yield file
-        header = _HEADER.pack(_MAGIC, SIDECAR_VERSION, salt, position - SIDECAR_HEADER_BYTES, crc)
-        header += bytes(SIDECAR_HEADER_BYTES - _CRC.size - len(header))
-        file.pwritev((header + _CRC.pack(crc32c(header)),), 0)
-    except BaseException:
-        file.close()
-        raise
-    yield file
+def encode_sidecar(salt: int, owner: Owner, partitions: Partitions) -> Iterator[tuple[int, bytes]]:
+    """Yield the file as (position, data) pieces of bounded size. The header comes last."""
+    position, crc = SIDECAR_HEADER_BYTES, 0
+    for piece in _pieces(owner, partitions):
+        yield position, piece
+        position, crc = position + len(piece), crc32c(piece, crc)
+    header = _HEADER.pack(_MAGIC, SIDECAR_VERSION, salt, position - SIDECAR_HEADER_BYTES, crc)
+    header += bytes(SIDECAR_HEADER_BYTES - _CRC.size - len(header))
+    yield 0, header + _CRC.pack(crc32c(header))
 
 
 def write_now(disk: Disk, segment_path: str, salt: int, owner: Owner, partitions: Partitions) -> None:
     """Write, flush and rename the sidecar synchronously. The caller must flush the directory. Raises OSError."""
-    for file in write_steps(disk, segment_path, salt, owner, partitions):
-        written = file
-    try:
-        written.flush()
-    finally:
-        written.close()
-    path = sidecar_path(segment_path)
-    disk.rename(path + TEMPORARY_SUFFIX, path)
-
-
-class SidecarWriter:
-    """Writes one sidecar in the background, one piece per event-loop iteration, and flushes it off the loop.
-
-    Args:
-        wanted: Called before the rename. If it returns False, the segment has changed and the file is discarded.
-        done: Called with None, or with the OSError that prevented the write. Startup removes any leftovers.
-    """
-
-    def __init__(
-        self,
-        disk: Disk,
-        scheduler: Scheduler,
-        segment_path: str,
-        steps: Iterator[File],
-        wanted: Callable[[], bool],
-        done: Callable[[OSError | None], None],
-    ) -> None:
-        self._disk = disk
-        self._scheduler = scheduler
-        self._path = sidecar_path(segment_path)
-        self._steps = steps
-        self._wanted = wanted
-        self._done = done
-        self._file: File | None = None
-        self._stopped = False
-        scheduler.call_soon(self._step)
-
-    def stop(self) -> None:
-        """Abandon the write at shutdown. `done` is not called."""
-        self._stopped = True
-        if self._file is not None:
-            self._file.close()
-
-    def _step(self) -> None:
-        if self._stopped:
-            return
-        try:
-            self._file = next(self._steps)
-        except StopIteration:
-            assert self._file is not None
-            self._disk.start_flush(self._file, self._flushed)
-            return
-        except OSError as error:
-            self._end(error)
-            return
-        self._scheduler.call_soon(self._step)
-
-    def _flushed(self, error: OSError | None) -> None:
-        if self._stopped:
-            return
-        assert self._file is not None
-        self._file.close()
-        if error is not None or not self._wanted():
-            self._end(error)
-            return
-        try:
-            self._disk.rename(self._path + TEMPORARY_SUFFIX, self._path)
-            self._disk.start_flush_dir(self._path.rpartition("/")[0], self._named)
-        except OSError as failure:
-            self._end(failure)
-
-    def _named(self, error: OSError | None) -> None:
-        # The file is complete even if the rename is not durable. Startup rewrites a missing sidecar.
-        if not self._stopped:
-            self._done(error)
-
-    def _end(self, error: OSError | None) -> None:
-        with contextlib.suppress(OSError):
-            self._disk.remove(self._path + TEMPORARY_SUFFIX)
-        self._done(error)
+    data = b"".join(piece for _, piece in sorted(encode_sidecar(salt, owner, partitions)))
+    replace_file(disk, sidecar_path(segment_path), data, TEMPORARY_SUFFIX)
 
 
 def read_sidecar(disk: Disk, segment_path: str, salt: int) -> Sidecar | None:

@@ -16,12 +16,11 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.retention.cleaner import Cleaner
 from broker.replicas.retention.cleanup_log import ReplicaLog
 from broker.replicas.retention.log_starts import LogStarts
+from broker.replicas.retention.sidecar_files import SidecarFiles
 from broker.replicas.topics import RangeTopics
 from storage.cleanup.compaction_job import Worker
-from storage.cleanup.log_start_files import LogStartFiles
 from storage.cleanup.planner import has_candidates
 from storage.cleanup.retention import has_old_segment, new_log_starts, roll_expired_segment, roll_old_segment
-from storage.cleanup.sidecar_files import SidecarFiles
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk
 from wire.errors import KafkaError
@@ -58,7 +57,6 @@ class ReplicaCleanup:
         """Ranges that may need the cleaner before they next change. Each retention sweep reconsiders all others."""
         self._is_closed = False
         self._sidecar_files = SidecarFiles(disk, scheduler)
-        self._log_start_files = LogStartFiles(disk, scheduler)
         config = topics.config
         self._hurry_after_ms = 0
         self._retention_sweeps = Periodic(
@@ -73,7 +71,6 @@ class ReplicaCleanup:
         self._retention_sweeps.close()
         self.cleaner.close()
         self._sidecar_files.close()
-        self._log_start_files.close()
 
     def _log_of(self, hosted: HostedReplica) -> ReplicaLog | None:
         topic = self._topics.get(hosted.record.topic)
@@ -100,7 +97,6 @@ class ReplicaCleanup:
         log = self._log_of(hosted)
         if log is not None:
             self._sidecar_files.check(log)
-            self._log_start_files.check(log)
         elif group not in self._unchecked:
             # The replica does not serve its partitions yet.
             self._unchecked.add(group)

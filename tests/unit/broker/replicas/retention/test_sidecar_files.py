@@ -273,7 +273,7 @@ def test_startup_writes_missing_sidecars_and_removes_orphaned_ones() -> None:
     world.scheduler.advance(3_000)
     assert sidecars(world) == [first, second, third]
     assert_files_say_what_consumers_see(world)
-    assert world.member.cleanup._sidecar_files._timer is None, "nothing is looked for any more"
+    assert not world.member.cleanup._sidecar_files._settled.is_running, "nothing is looked for any more"
 
 
 @pytest.mark.parametrize("kind", ["create", "write", "flush", "rename", "flush_dir"])
