@@ -48,6 +48,7 @@ class CompactionProcess:
             "-m",
             "storage.cleanup.compaction_worker",
             self._root,
+            str(os.getpid()),
             env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE,
