@@ -270,7 +270,7 @@ class ClusterNode:
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self.tasks)
         self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
-        self.cleanup = ReplicaCleanup(
+        self.cleanup: ReplicaCleanup = ReplicaCleanup(
             disk,
             scheduler,
             self.topics,
@@ -348,7 +348,7 @@ class ClusterNode:
             loads=lambda: self.node.controller.balancer.loads if self.node.controller is not None else None,
         )
         self._settings = FollowedSettings(config, self._reconfigured)
-        self._metadata_leader = MetadataLeader(
+        self._metadata_leader: MetadataLeader = MetadataLeader(
             scheduler,
             knows_all=self.topics.knows_all,
             make=self._create_controller,
