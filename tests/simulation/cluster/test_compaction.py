@@ -321,6 +321,7 @@ def test_aborted_ranges_leave_with_their_batches_except_those_that_a_producer_ma
     cluster.stop(0)
     cluster.run_until(lambda: not cluster.members)
     cluster.start_stopped()
+    cluster.run_until(lambda: cluster.members[0].topics.get("t") is not None)
     cluster.advance(1000)
     assert aborted_count() == before
     list(idle.add([0]))
