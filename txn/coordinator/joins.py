@@ -5,7 +5,6 @@ The Joins of one event-loop iteration share one write to the store and one barri
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from functools import partial
 from typing import Final
 
@@ -14,8 +13,7 @@ from txn import keys
 from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.verification import Verification
 from txn.messages import Join, Joined, JoinRefused, Scope, SendToParticipant
-from txn.retry import apply_with_retry
-from txn.store import MetaStore, Op, Put
+from txn.store import MetaStore, Put, StoreFailed
 from txn.transaction import State, Transaction, may_have_lost
 from wire.errors import ErrorCode, KafkaError
 
@@ -52,7 +50,7 @@ class Joins:
 
         A refusal waits for a barrier, because a later coordinator may know a later producer epoch.
         """
-        if not self._store.takes() or (self._queued and (join.scope, join.number) in self._queued):
+        if self._queued and (join.scope, join.number) in self._queued:
             return
         if self._open.queue_if_busy(join.transactional_id, self._resume, join, reply):
             self._queued.add((join.scope, join.number))
@@ -61,7 +59,8 @@ class Joins:
             transaction = self._admit(join)
         except KafkaError as error:
             refusal = JoinRefused(join.scope.id, join.scope.term, join.number, error.code, error.message)
-            self._store.when_replicated(partial(_refuse, refusal, reply))
+            if self._store.takes():
+                self._store.when_replicated(partial(_refuse, refusal, reply))
             return
         size = transaction.name_bytes + len(join.transactional_id)
         if self._accepted_bytes + size > MAX_BATCHED_BYTES:
@@ -104,10 +103,15 @@ class Joins:
 
     def _record_accepted(self) -> None:
         """Write the records of the accepted Joins' transactions, then answer."""
-        if self._accepted:
-            headers, applied = partial(_headers, self._transactions), partial(self._await, self._accepted)
-            self._accepted, self._transactions, self._accepted_bytes = [], {}, 0
-            apply_with_retry(self._store, self._scheduler, headers, applied, _ignore, lazily=True)
+        accepted, transactions = self._accepted, self._transactions
+        self._accepted, self._transactions, self._accepted_bytes = [], {}, 0
+        # A transaction that has ended since has a later record, and closes itself at these participants.
+        headers = [Put(keys.txn(one.key), one.header()) for one in transactions if one.state is State.OPEN]
+        try:
+            lsn = self._store.apply(headers, lazily=True).lsn
+        except StoreFailed:
+            return  # The participants repeat their Joins, here or at the next coordinator.
+        self._await(accepted, lsn)
 
     # fault point: joins.await-record
     def _await(self, accepted: _Accepted, lsn: int) -> None:
@@ -125,11 +129,6 @@ class Joins:
             self._store.when_replicated(partial(_answer, accepted))
 
 
-def _headers(transactions: Iterable[Transaction]) -> list[Op]:
-    # A transaction that has ended since has a later record, and closes itself at these participants.
-    return [Put(keys.txn(one.key), one.header()) for one in transactions if one.state is State.OPEN]
-
-
 def _refuse(refusal: JoinRefused, reply: SendToParticipant, error: Exception | None) -> None:
     if error is None:
         reply(refusal)
@@ -139,7 +138,3 @@ def _answer(accepted: _Accepted, error: Exception | None) -> None:
     for transaction, join, reply in accepted if error is None else ():
         scope = join.scope
         reply(Joined(scope.id, scope.term, join.number, transaction.txn_seq, transaction.durable))
-
-
-def _ignore(_: Exception) -> None:
-    """The participants repeat their Joins at the next coordinator."""
