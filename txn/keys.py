@@ -42,6 +42,7 @@ TxnKey = tuple[int, int, int]
 """(producer id, epoch, txn_seq): identifies a transaction in the store and in every batch it wrote."""
 
 
+_TXN = TXNS + "%019d/%05d/%020d"
 _TERM_SHIFT = 32
 _SHARD_SHIFT = 53
 
@@ -100,7 +101,7 @@ def txid(transactional_id: str) -> str:
 
 @lru_cache(maxsize=4_096)  # needed five times between a transaction's first write and its deletion
 def txn(key: TxnKey) -> str:
-    return f"{TXNS}{key[0]:019d}/{key[1]:05d}/{key[2]:020d}"
+    return _TXN % key
 
 
 def parse_txn(path: str) -> TxnKey:

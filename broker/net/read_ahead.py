@@ -65,15 +65,15 @@ class ReadAhead:
         "_kept",
         "_left_bytes",
         "_loads_left",
-        "_plan",
         "_scheduler",
+        "planned",
     )
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._budget = Budget(0)
         self._kept: dict[Partition, tuple[Wanted, Slice]] = {}
-        self._plan: deque[Wanted] = deque()
+        self.planned: deque[Wanted] = deque()
         self._left_bytes = self._loads_left = 0
         self._is_expected = False
         self._is_scheduled = False
@@ -99,7 +99,7 @@ class ReadAhead:
     def plan(self, wanted: Sequence[Wanted], size_bytes: int, budget: Budget) -> None:
         """Replace the cache and the plan: read up to `size_bytes` of `wanted`, in order."""
         self.drop()
-        self._plan.extend(wanted)
+        self.planned.extend(wanted)
         self._left_bytes = size_bytes
         self._loads_left = 2 * len(wanted)  # the index and the data of each
         self._is_expected = False
@@ -109,12 +109,12 @@ class ReadAhead:
         for _, piece in self._kept.values():
             self._budget.give_back(piece.size_bytes)
         self._kept.clear()
-        self._plan.clear()
+        self.planned.clear()
         self._budget.leave(self)
 
     def run_next(self) -> None:
         """Schedule the next planned read. Call this when the responses have been sent."""
-        if self._plan and not self._is_scheduled:
+        if self.planned and not self._is_scheduled:
             self._is_scheduled = True
             self._scheduler.call_soon(self._step if self._is_expected else self._expect)
 
@@ -124,14 +124,14 @@ class ReadAhead:
         self._is_expected = True
         left = 2 * self._left_bytes
         try:
-            for wanted in self._plan:
+            for wanted in self.planned:
                 size = min(wanted.max_bytes, left)
                 wanted.partition.expect(wanted.offset, read_committed=wanted.read_committed, size_bytes=size)
                 left -= size
                 if left <= 0:
                     break
         except KafkaError:
-            self._plan.clear()
+            self.planned.clear()
         self.run_next()
 
     def _load(self, cold: ColdRead, wanted: Wanted) -> None:
@@ -143,20 +143,20 @@ class ReadAhead:
 
         self._loads_left -= 1
         if self._loads_left < 0:
-            self._plan.clear()
+            self.planned.clear()
             return
-        self._plan.appendleft(wanted)
+        self.planned.appendleft(wanted)
         self._is_scheduled = True
         cold.load(loaded)
 
     def _step(self) -> None:
         self._is_scheduled = False
-        if not self._plan:
+        if not self.planned:
             return
-        wanted = self._plan.popleft()
+        wanted = self.planned.popleft()
         allowed = min(wanted.max_bytes, self._left_bytes)
         if allowed <= 0 or not self._budget.take(allowed, self):
-            self._plan.clear()
+            self.planned.clear()
             return
         size = 0
         try:
@@ -174,7 +174,7 @@ class ReadAhead:
             return
         except KafkaError:
             # The next fetch repeats the read and reports the error.
-            self._plan.clear()
+            self.planned.clear()
         self._budget.give_back(allowed - size)
         if size:
             self._left_bytes -= size
@@ -182,4 +182,4 @@ class ReadAhead:
             self.run_next()
         else:
             # The next batch does not fit, so the response would end here too.
-            self._plan.clear()
+            self.planned.clear()

@@ -373,7 +373,7 @@ class Session:
 
     def _read_on(self) -> None:
         """Read ahead for the next fetch, once the last response is nearly sent."""
-        if self._connection.unsent_bytes <= NEARLY_SENT_BYTES:
+        if self._read_ahead.planned and self._connection.unsent_bytes <= NEARLY_SENT_BYTES:
             self._read_ahead.run_next()
 
     def _maybe_resume(self) -> None:

@@ -401,7 +401,10 @@ class ReplicaLoader:
 
         return RangeHooks(
             allocate_segment_id,
-            on_progress=lambda partitions: self._events.on_progress(hosted.number, partitions),
+            # No reader waits for a coordinator shard's log.
+            on_progress=None
+            if hosted.record.holds_shards
+            else partial(self._events.on_progress, hosted.number),
             on_failed=failed,
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,

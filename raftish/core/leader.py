@@ -64,6 +64,7 @@ class Leadership:
         self._last_beat = raft.now_ms // raft.config.heartbeat_ms
         self._uncommitted: deque[tuple[int, int]] = deque()
         self._uncommitted_bytes = 0
+        self._nearly_full_bytes = raft.config.max_uncommitted_bytes * 15 // 16
         self.members_changed(raft.now_ms)
         self.append(Kind.NOOP, [b""])
 
@@ -72,7 +73,7 @@ class Leadership:
     @property
     def is_nearly_full(self) -> bool:
         """Whether the uncommitted bytes exceed 15/16 of their limit, so that the next proposal may be refused."""
-        return self._uncommitted_bytes * 16 > self._config.max_uncommitted_bytes * 15
+        return self._uncommitted_bytes > self._nearly_full_bytes
 
     def append(self, kind: Kind, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
         """Append entries and return their first and last index. Raises `NotNow` if too much is uncommitted."""

@@ -26,15 +26,17 @@ class RangeReader:
         """Set by `mark_damaged`."""
         self.on_damage: Callable[[], None] = lambda: None
         self._partitions = partitions
+        self._by_number = dict(enumerate(partitions, first))
 
     def partition(self, partition: int) -> PartitionLog:
         """Return a partition's log. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it is outside the range."""
-        if not self.first <= partition <= self.last:
+        try:
+            return self._by_number[partition]
+        except KeyError:
             raise KafkaError(
                 ErrorCode.unknown_topic_or_partition,
                 f"partition {partition} is outside {self.first}..{self.last}",
-            )
-        return self._partitions[partition - self.first]
+            ) from None
 
     def end_offsets(self) -> dict[int, int]:
         """Return the next offset to be assigned in each partition."""

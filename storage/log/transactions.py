@@ -115,7 +115,7 @@ class RangeTransactions:
             The partitions whose last stable offset may have moved.
         """
         transaction = self._unresolved.get(key)
-        if transaction is None:
+        if transaction is None or not transaction.is_open:
             return []
         transaction.is_open = False
         return [partition for partition in transaction.writes if self._partitions[partition].closed(key)]

@@ -4,9 +4,8 @@ An id never expires while its transaction is open, ending, or waiting for a mult
 by last use, so a sweep inspects only those that are due, a bounded number per event-loop iteration. Producers
 without a transactional id expire separately, per partition (producer.id.expiration.ms).
 
-InitProducerId and the beginning and end of a transaction count as use. All but the beginning write the id's record
-anyway, and an id with an open transaction does not expire, so the last-use time survives a restart without extra
-writes.
+InitProducerId and the end of a transaction count as use. Both write the id's record anyway, so the last-use time
+survives a restart without extra writes.
 
 A producer whose id has expired gets INVALID_PRODUCER_ID_MAPPING. If it sends InitProducerId with its old producer
 id and epoch, it gets PRODUCER_FENCED: it may have been fenced before the expiry and would then repeat its

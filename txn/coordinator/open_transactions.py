@@ -113,8 +113,7 @@ class OpenTransactions:
                     f"{held.owner} has its limit of {self._max_open_per_owner} transactions open",
                 )
             self._charge(held)
-        self._ids.used(held)
-        now_ms = held.used_ms
+        now_ms = self._scheduler.now_ms()
         deadline_ms = NEVER_MS if held.two_phase else now_ms + held.timeout_ms
         transaction = held.open = Transaction(
             held.name, held.producer_id, held.epoch, txn_seq, now_ms, deadline_ms, durable=held.durable

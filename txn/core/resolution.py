@@ -119,10 +119,10 @@ class Resolution:
         self._deferred_passes = 0
         ops: list[Op] = []
         if self._deletions:
-            for key in self._deletions[:limit]:
+            deleted, self._deletions = self._deletions[:limit], self._deletions[limit:]
+            ops += map(Delete, map(keys.txn, deleted))
+            for key in deleted:
                 del self.outcomes[key]
-                ops.append(Delete(keys.txn(key)))
-            del self._deletions[:limit]
         transactions = []
         while self._unrecorded and limit > 0:
             transaction = self._unrecorded.popleft()

@@ -8,6 +8,7 @@ loop's thread. See docs/design.md, "Metadata store".
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from itertools import chain
 
 import msgpack
 
@@ -27,6 +28,7 @@ class MetaStore:
         self, options: Options, state: State, journal: Journal, watches: Watches | None = None
     ) -> None:
         self._options = options
+        self._always_fits_bytes = min(options.max_batch_bytes, options.max_value_bytes)
         self._state = state
         self._journal = journal
         self._watches = watches
@@ -104,24 +106,21 @@ class MetaStore:
         return Applied(batch.lsn)
 
     def _encode(self, batch: Batch) -> bytes:
-        puts: list[object] = []
-        for put in batch.puts.items():
-            puts += put
+        puts = [*chain(*batch.puts.items())]
         try:
             payload: bytes = self._packer.pack([RESERVED, puts, batch.deletes])
         except (TypeError, ValueError, OverflowError) as error:
             raise InvalidOperation(f"a key or value that is not plain msgpack data: {error}") from error
-        if len(payload) > self._options.max_batch_bytes:
-            raise LimitExceeded(
-                f"a batch of {len(payload)} bytes, the limit is {self._options.max_batch_bytes}"
-            )
-        if len(payload) > self._options.max_value_bytes:
-            for key, value in batch.puts.items():
-                size = len(self._packer.pack(value))
-                if size > self._options.max_value_bytes:
-                    limit = self._options.max_value_bytes
-                    raise LimitExceeded(f"{key}: a value of {size} bytes, the limit is {limit}")
+        if len(payload) > self._always_fits_bytes:
+            self._check_size(batch, len(payload))
         return payload
+
+    def _check_size(self, batch: Batch, size_bytes: int) -> None:
+        if size_bytes > (limit := self._options.max_batch_bytes):
+            raise LimitExceeded(f"a batch of {size_bytes} bytes, the limit is {limit}")
+        for key, value in batch.puts.items():
+            if (size := len(self._packer.pack(value))) > (limit := self._options.max_value_bytes):
+                raise LimitExceeded(f"{key}: a value of {size} bytes, the limit is {limit}")
 
     # -- durability, which means committed in Raft
 

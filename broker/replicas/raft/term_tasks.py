@@ -19,12 +19,8 @@ class TermTasks:
         self._scheduler = scheduler
         self._tasks = TaskScope()
         self.is_over = False
-
-    def now_ms(self) -> int:
-        return self._scheduler.now_ms()
-
-    def monotonic_ms(self) -> int:
-        return self._scheduler.monotonic_ms()
+        self.now_ms = scheduler.now_ms
+        self.monotonic_ms = scheduler.monotonic_ms
 
     def call_soon(self, callback: Callable[..., Any], *args: Any) -> None:
         if not self.is_over:

@@ -37,12 +37,17 @@ class ClosingEntries:
             entries[-1].keys.append(key)
 
     def queue_outcomes(self, keys: Iterable[TxnKey], *, committed: bool) -> None:
-        entries = self._outcomes
-        for key in keys:
-            if not entries or len(entries[-1].committed) + len(entries[-1].aborted) >= MAX_KEYS_PER_ENTRY:
+        entries, left = self._outcomes, list(keys)
+        while left:
+            room = (
+                MAX_KEYS_PER_ENTRY - len(entries[-1].committed) - len(entries[-1].aborted) if entries else 0
+            )
+            if room:
+                (entries[-1].committed if committed else entries[-1].aborted).extend(left[:room])
+                del left[:room]
+            else:
                 entries.append(Outcomes([], []))
                 self.has_queued = True
-            (entries[-1].committed if committed else entries[-1].aborted).append(key)
 
     def take_queued(self) -> list[Prepare | Outcomes]:
         """Return the queued entries. Outcomes come last, so that no Prepare reopens a transaction that they resolve."""

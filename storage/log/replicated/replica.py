@@ -393,7 +393,8 @@ class RangeReplica(ChainWriter):
         if not self._submit(entries, flush):
             self._roll_back_queue(self._not_leading())
             return
-        self._closing.uncommitted += closing
+        if closing:
+            self._closing.uncommitted += closing
         if flush:
             self._flusher.wrote_for_flush(self._log_lsn)
         else:

@@ -52,8 +52,6 @@ class State:
     def __init__(self, *, max_key_bytes: int, records: dict[str, Record] | None = None, lsn: int = 0) -> None:
         self.lsn = lsn
         self._max_key_bytes = max_key_bytes
-        self._short_key = max_key_bytes // 4
-        """A character takes up to 4 bytes: a key of so many is short enough without being encoded."""
         self._records: dict[str, Record] = {} if records is None else records
         self._keys = LazySortedSet(self._records)
 
@@ -79,10 +77,11 @@ class State:
         """
         puts: dict[str, Value] = {}
         deletes: dict[str, None] = {}
+        records = self._records
         for op in ops:
             if type(op) is Put:
                 key = op.key
-                if type(key) is not str or not key or len(key) > self._short_key:
+                if key not in records:
                     self._check_key(key)
                 if op.expect != ANY:
                     self._expect(key, op.expect, puts, deletes)
@@ -93,11 +92,11 @@ class State:
                 if op.expect != ANY:
                     self._expect(key, op.expect, puts, deletes)
                 puts.pop(key, None)
-                if key in self._records:
+                if key in records:
                     deletes[key] = None
             else:
                 raise InvalidOperation(f"not an operation: {op!r}")
-        return self._batch(lsn or self.lsn + 1, puts, [*deletes])
+        return Batch(lsn or self.lsn + 1, puts, [*deletes], [*map(records.get, [*puts, *deletes])])
 
     def plan_given(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
         """Rebuild a batch from the net effects that another node planned against the same state.
@@ -112,9 +111,6 @@ class State:
         for key in deletes:
             if key not in self._records:
                 raise ValueError(f"batch {lsn} deletes {key}, which is not there")
-        return self._batch(lsn, puts, deletes)
-
-    def _batch(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
         return Batch(lsn, puts, deletes, [*map(self._records.get, [*puts, *deletes])])
 
     def commit(self, batch: Batch) -> None:
@@ -146,9 +142,8 @@ class State:
     def _check_key(self, key: object) -> None:
         if type(key) is not str or not key:
             raise InvalidOperation(f"a key must be a string that is not empty, not {key!r}")
-        limit = self._max_key_bytes
-        if len(key) > self._short_key and len(key.encode("utf-8", "surrogatepass")) > limit:
-            raise LimitExceeded(f"the key {key[:100]}... is longer than {limit} bytes")
+        if len(key.encode("utf-8", "surrogatepass")) > self._max_key_bytes:
+            raise LimitExceeded(f"the key {key[:100]}... is longer than {self._max_key_bytes} bytes")
 
     def _expect(self, key: str, expect: int, puts: dict[str, Value], deletes: dict[str, None]) -> None:
         if expect < ANY:
