@@ -61,14 +61,10 @@ class GroupCoordinator:
         elsewhere: Elsewhere = GroupUsage,
     ) -> None:
         self._outbox = Outbox()
-        self._rebalancer = Rebalancer(config, store, self._outbox, elsewhere)
-        self._joiner = Joiner(self._rebalancer, new_member_id)
-        self._groups = self._rebalancer.groups
-
-    @property
-    def rebalancer(self) -> Rebalancer:
-        """The state that this coordinator shares with the consumer protocol's coordinator."""
-        return self._rebalancer
+        self.rebalancer = Rebalancer(config, store, self._outbox, elsewhere)
+        """The state that this coordinator shares with the consumer protocol."""
+        self._joiner = Joiner(self.rebalancer, new_member_id)
+        self._groups = self.rebalancer.groups
 
     # -- loading and timers
 
@@ -78,9 +74,9 @@ class GroupCoordinator:
         Raises:
             BadGroupRecord: A record cannot be read.
         """
-        rebalancer = self._rebalancer
+        rebalancer = self.rebalancer
         with self._outbox:
-            self._advance(now_ms)
+            self.rebalancer.advance(now_ms)
             for group_id, record in records.items():
                 group = rebalancer.adopt(read_record(group_id, record, rebalancer.budget))
                 for member in group.members.values():
@@ -91,12 +87,11 @@ class GroupCoordinator:
 
     def reconfigure(self, config: GroupConfig) -> None:
         """Apply new limits and delays to subsequent requests."""
-        self._rebalancer.config = config
-        self._joiner.config = config
+        self.rebalancer.config = config
 
     def next_deadline(self) -> int | None:
         """Return the time at which to call `tick` next, or None if no timeout is pending."""
-        return self._rebalancer.deadlines.next_ms()
+        return self.rebalancer.deadlines.next_ms()
 
     def tick(self, now_ms: int) -> None:
         """Expire sessions, join and sync phases, and pending member ids that have timed out.
@@ -104,21 +99,21 @@ class GroupCoordinator:
         Each call does bounded work. If more is due, `next_deadline` returns a time at or before `now_ms`.
         """
         with self._outbox:
-            self._advance(now_ms)
-            self._rebalancer.deadlines.tick(self._rebalancer.now_ms)
+            self.rebalancer.advance(now_ms)
+            self.rebalancer.deadlines.tick(self.rebalancer.now_ms)
 
     # -- member requests
 
     def join(self, request: JoinRequest, now_ms: int, reply: JoinReply) -> None:
         """Handle JoinGroup. `reply` is called once, when the join phase completes or the join is rejected."""
         with self._outbox:
-            self._advance(now_ms)
+            self.rebalancer.advance(now_ms)
             self._joiner.join(request, reply)
 
     def sync(self, request: SyncRequest, now_ms: int, reply: SyncReply) -> None:
         """Handle SyncGroup. `reply` is called once, when the assignment is durable or the sync is rejected."""
         with self._outbox:
-            self._advance(now_ms)
+            self.rebalancer.advance(now_ms)
             self._sync(request, reply)
 
     def heartbeat(
@@ -130,7 +125,7 @@ class GroupCoordinator:
             NONE, or REBALANCE_IN_PROGRESS if the member must rejoin; both extend the session. Otherwise
             INVALID_GROUP_ID, UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID or ILLEGAL_GENERATION.
         """
-        self._advance(now_ms)
+        self.rebalancer.advance(now_ms)
         if not group_id:
             return ErrorCode.invalid_group_id
         group = self._groups.get(group_id)
@@ -141,7 +136,7 @@ class GroupCoordinator:
             return error
         if generation_id != group.generation_id:
             return ErrorCode.illegal_generation
-        self._rebalancer.touch(group.members[member_id])
+        self.rebalancer.touch(group.members[member_id])
         if group.state is GroupState.PREPARING_REBALANCE:
             return ErrorCode.rebalance_in_progress
         return ErrorCode.none
@@ -152,7 +147,7 @@ class GroupCoordinator:
         The result carries INVALID_GROUP_ID for the request, or UNKNOWN_MEMBER_ID or FENCED_INSTANCE_ID per member.
         """
         with self._outbox:
-            self._advance(now_ms)
+            self.rebalancer.advance(now_ms)
             if not request.group_id:
                 return LeaveResult(error=ErrorCode.invalid_group_id)
             group = self._groups.get(request.group_id)
@@ -167,9 +162,9 @@ class GroupCoordinator:
                 left.append(LeftMember(leaving.member_id, leaving.group_instance_id, error))
             if group is not None:
                 if removed:
-                    self._rebalancer.after_removal(group)
+                    self.rebalancer.after_removal(group)
                 else:
-                    self._rebalancer.after_removal_of_pending(group)
+                    self.rebalancer.after_removal_of_pending(group)
             return LeaveResult(members=tuple(left))
 
     def validate_offset_commit(
@@ -191,7 +186,7 @@ class GroupCoordinator:
             NONE, UNKNOWN_MEMBER_ID, FENCED_INSTANCE_ID, ILLEGAL_GENERATION, or REBALANCE_IN_PROGRESS for a
             non-transactional commit while the group waits for its assignment.
         """
-        self._advance(now_ms)
+        self.rebalancer.advance(now_ms)
         group = self._groups.get(group_id)
         if group is None:
             return ErrorCode.none if generation_id < 0 else ErrorCode.illegal_generation
@@ -208,7 +203,7 @@ class GroupCoordinator:
             return ErrorCode.none
         if group.state is GroupState.COMPLETING_REBALANCE:
             return ErrorCode.rebalance_in_progress
-        self._rebalancer.touch(group.members[member_id])
+        self.rebalancer.touch(group.members[member_id])
         return ErrorCode.none
 
     # -- administration
@@ -258,18 +253,14 @@ class GroupCoordinator:
             elif group.state is not GroupState.EMPTY:
                 self._outbox.add(reply, ErrorCode.non_empty_group)
             else:
-                self._rebalancer.forget(group)
+                self.rebalancer.forget(group)
 
                 def done(error: Exception | None) -> None:
                     reply(ErrorCode.none if error is None else store_error(error))
 
-                self._rebalancer.store(group_id, None, done)
+                self.rebalancer.store(group_id, None, done)
 
     # -- internals
-
-    def _advance(self, now_ms: int) -> None:
-        if now_ms > self._rebalancer.now_ms:
-            self._rebalancer.now_ms = now_ms
 
     def _sync(self, request: SyncRequest, reply: SyncReply) -> None:
         group = self._groups.get(request.group_id)
@@ -281,9 +272,9 @@ class GroupCoordinator:
         if group.state is GroupState.PREPARING_REBALANCE:
             self._outbox.add(reply, SyncResult(error=ErrorCode.rebalance_in_progress))
             return
-        self._rebalancer.synced(group, member)
+        self.rebalancer.synced(group, member)
         if group.state is GroupState.STABLE:
-            self._rebalancer.touch(member)
+            self.rebalancer.touch(member)
             self._outbox.add(reply, sync_result(group, member))
             return
         superseded = group.take_sync(member)
@@ -291,18 +282,18 @@ class GroupCoordinator:
             self._outbox.add(superseded, SyncResult(error=ErrorCode.rebalance_in_progress))
         member.sync_reply = reply
         if member.member_id == group.leader_id:
-            self._rebalancer.assign(group, request.assignments)
+            self.rebalancer.assign(group, request.assignments)
 
     def _leave(self, group: Group, leaving: LeavingMember) -> ErrorCode:
         """Remove one member or pending member id without starting a rebalance."""
-        if self._rebalancer.remove_pending(group, leaving.member_id):
+        if self.rebalancer.remove_pending(group, leaving.member_id):
             return ErrorCode.none
         member_id = leaving.member_id
         if member_id == NO_MEMBER_ID:
             member_id = group.static_ids.get(leaving.group_instance_id or "", NO_MEMBER_ID)
         error = group.check_member(member_id, leaving.group_instance_id)
         if error is ErrorCode.none:
-            self._rebalancer.remove(group, group.members[member_id])
+            self.rebalancer.remove(group, group.members[member_id])
         return error
 
 

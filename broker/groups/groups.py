@@ -13,14 +13,16 @@ from collections.abc import Callable, Iterable, Mapping
 from uuid import UUID
 
 from broker.groups.config import GroupConfig
+from broker.groups.consumer import queries
+from broker.groups.consumer.classic_members import ClassicMembers
 from broker.groups.consumer.config import ConsumerConfig, Overrides
-from broker.groups.consumer.coordinator import ConsumerCoordinator
-from broker.groups.consumer.core import ChangeStore
+from broker.groups.consumer.core import ChangeStore, Core
 from broker.groups.consumer.embedded import PROTOCOL_TYPE
 from broker.groups.consumer.group import ConsumerGroup, GroupChange
+from broker.groups.consumer.heartbeat import Heartbeats
 from broker.groups.consumer.messages import ConsumerGroupDescription, HeartbeatReply, HeartbeatRequest
-from broker.groups.consumer.migration import REBALANCE_KEY
-from broker.groups.consumer.record import StoredGroup
+from broker.groups.consumer.migration import REBALANCE_KEY, Migration
+from broker.groups.consumer.record import StoredGroup, read_group
 from broker.groups.consumer.topics import TopicAccess, TopicSource
 from broker.groups.coordinator import GroupCoordinator
 from broker.groups.messages import (
@@ -30,7 +32,6 @@ from broker.groups.messages import (
     GroupOverview,
     JoinReply,
     JoinRequest,
-    JoinResult,
     LeaveRequest,
     LeaveResult,
     MemberDescription,
@@ -74,9 +75,11 @@ class Groups:
             elsewhere=elsewhere,
         )
         self._shared = self._classic.rebalancer
-        self._consumer = ConsumerCoordinator(
-            consumer_config, self._shared, topics, access, store, new_member_id, overrides
-        )
+        self._consumer = Core(consumer_config, self._shared, topics, access, store, overrides)
+        self._shared.consumer_groups = self._consumer.groups
+        migration = Migration(self._consumer, self._shared)
+        self._heartbeats = Heartbeats(self._consumer, migration, new_member_id)
+        self._classic_members = ClassicMembers(self._consumer, migration, new_member_id)
 
     # -- loading and timers
 
@@ -93,9 +96,9 @@ class Groups:
         }
         self._classic.load(classic, now_ms)
         with self._shared.outbox:
-            self._consumer.load(
-                {group_id: records for group_id, records in stored.items() if group_id not in classic}
-            )
+            for group_id, records in stored.items():
+                if group_id not in classic:
+                    self._consumer.adopt(read_group(group_id, records))
             for group_id, record in classic.items():
                 if record.get(REBALANCE_KEY) and self._shared.groups[group_id].state is GroupState.STABLE:
                     self._shared.prepare(self._shared.groups[group_id])
@@ -117,8 +120,8 @@ class Groups:
     def consumer_heartbeat(self, request: HeartbeatRequest, now_ms: int, reply: HeartbeatReply) -> None:
         """Handle ConsumerGroupHeartbeat. `reply` is called once, after the state it reports is durable."""
         with self._shared.outbox:
-            self._advance(now_ms)
-            self._consumer.heartbeat(request, reply)
+            self._shared.advance(now_ms)
+            self._heartbeats.heartbeat(request, reply)
 
     def is_classic(self, group_id: str) -> bool:
         """Return whether the group is classic and has members, so that a joining KIP-848 member would upgrade it."""
@@ -130,28 +133,25 @@ class Groups:
     def join(self, request: JoinRequest, now_ms: int, reply: JoinReply) -> None:
         """Handle JoinGroup. An empty KIP-848 group is replaced by a classic group when a new member joins."""
         with self._shared.outbox:
-            self._advance(now_ms)
+            self._shared.advance(now_ms)
             group = self._consumer.groups.get(request.group_id)
             if group is not None and group.members:
-                self._consumer.classic_members.join(group, request, reply)
+                self._classic_members.join(group, request, reply)
                 return
             if group is not None and request.member_id == NO_MEMBER_ID:
-                self._consumer.delete(group, _ignore_result)
-            elif group is None and self._is_full(request):
-                refused = JoinResult(error=ErrorCode.group_max_size_reached, member_id=NO_MEMBER_ID)
-                self._shared.outbox.add(reply, refused)
-                return
+                # A failed deletion is harmless: the empty group is reloaded later and can be replaced again.
+                self._consumer.replace(group)
             self._classic.join(request, now_ms, reply)
 
     def sync(self, request: SyncRequest, now_ms: int, reply: SyncReply) -> None:
         """Handle SyncGroup. `reply` is called once."""
         with self._shared.outbox:
-            self._advance(now_ms)
+            self._shared.advance(now_ms)
             group = self._consumer.groups.get(request.group_id)
             if group is None:
                 self._classic.sync(request, now_ms, reply)
             elif group.members:
-                self._consumer.classic_members.sync(group, request, reply)
+                self._classic_members.sync(group, request, reply)
             else:
                 self._shared.outbox.add(reply, SyncResult(error=ErrorCode.unknown_member_id))
 
@@ -163,10 +163,8 @@ class Groups:
         if group is None:
             return self._classic.heartbeat(group_id, generation_id, member_id, group_instance_id, now_ms)
         with self._shared.outbox:
-            self._advance(now_ms)
-            return self._consumer.classic_members.heartbeat(
-                group, generation_id, member_id, group_instance_id
-            )
+            self._shared.advance(now_ms)
+            return self._classic_members.heartbeat(group, generation_id, member_id, group_instance_id)
 
     def leave(self, request: LeaveRequest, now_ms: int) -> LeaveResult:
         """Handle LeaveGroup. Members of either protocol are removed immediately."""
@@ -174,8 +172,8 @@ class Groups:
         if group is None:
             return self._classic.leave(request, now_ms)
         with self._shared.outbox:
-            self._advance(now_ms)
-            return self._consumer.classic_members.leave(group, request)
+            self._shared.advance(now_ms)
+            return self._classic_members.leave(group, request)
 
     # -- offsets
 
@@ -201,7 +199,7 @@ class Groups:
         """
         group = self._consumer.groups.get(group_id)
         if group is not None:
-            return self._consumer.check_commit(
+            return queries.check_commit(
                 group,
                 member_id,
                 group_instance_id,
@@ -224,7 +222,7 @@ class Groups:
     def validate_offset_fetch(self, group_id: str, member_id: str | None, member_epoch: int) -> ErrorCode:
         """Check that a client may fetch the group's offsets. Only KIP-848 groups validate the member."""
         group = self._consumer.groups.get(group_id)
-        return ErrorCode.none if group is None else self._consumer.check_fetch(group, member_id, member_epoch)
+        return ErrorCode.none if group is None else queries.check_fetch(group, member_id, member_epoch)
 
     # -- administration
 
@@ -232,7 +230,7 @@ class Groups:
         return GroupUsage(
             len(self._shared.groups) + len(self._consumer.groups),
             self._shared.budget.used_bytes,
-            self._consumer.pattern_count,
+            len(self._consumer.patterns),
         )
 
     def list_groups(self) -> list[GroupOverview]:
@@ -250,7 +248,7 @@ class Groups:
     def describe_consumer_group(self, group_id: str) -> ConsumerGroupDescription | None:
         """Describe a KIP-848 group, or return None if the group is unknown or classic."""
         group = self._consumer.groups.get(group_id)
-        return None if group is None else self._consumer.describe(group)
+        return None if group is None else queries.describe(group, self._consumer.assignor_of(group))
 
     def delete(self, group_id: str, reply: Callable[[ErrorCode], None]) -> None:
         """Handle DeleteGroups for one group.
@@ -265,21 +263,12 @@ class Groups:
             if group.members:
                 self._shared.outbox.add(reply, ErrorCode.non_empty_group)
                 return
-            self._consumer.delete(
+            self._consumer.replace(group)
+            self._consumer.when_stored(
                 group, lambda error: reply(ErrorCode.none if error is None else store_error(error))
             )
 
     # -- internals
-
-    def _advance(self, now_ms: int) -> None:
-        self._shared.now_ms = max(self._shared.now_ms, now_ms)
-
-    def _is_full(self, request: JoinRequest) -> bool:
-        """Return whether the join would exceed `max_groups`, counting the groups of both protocols."""
-        known = self._shared.groups
-        if not request.group_id or request.member_id or request.group_id in known:
-            return False
-        return self._shared.is_full(len(self._consumer.groups))
 
     def _overall(self, group: ConsumerGroup) -> GroupDescription:
         return GroupDescription(
@@ -301,9 +290,5 @@ class Groups:
                 for member in group.members.values()
             ),
             group_type=CONSUMER_TYPE,
-            topics=self._consumer.subscribed_topics(group),
+            topics=frozenset(self._consumer.subscribed_names(group)),
         )
-
-
-def _ignore_result(error: Exception | None) -> None:
-    """A failed deletion is harmless: the empty group is reloaded at the next start and can be replaced again."""

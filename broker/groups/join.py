@@ -23,13 +23,12 @@ class Joiner:
 
     def __init__(self, rebalancer: Rebalancer, new_member_id: Callable[[str], str]) -> None:
         self._rebalancer = rebalancer
-        self.config = rebalancer.config
         self._outbox = rebalancer.outbox
         self._new_member_id = new_member_id
 
     def join(self, request: JoinRequest, reply: JoinReply) -> None:
         """Handle one JoinGroup. `reply` is called once, immediately or when the join phase completes."""
-        config = self.config
+        config = self._rebalancer.config
         if not request.group_id:
             return self._refuse(reply, ErrorCode.invalid_group_id, request.member_id)
         if not config.min_session_timeout_ms <= request.session_timeout_ms <= config.max_session_timeout_ms:
@@ -68,7 +67,7 @@ class Joiner:
 
     def _has_room(self, group: Group, member: Member | None) -> bool:
         """Check Kafka's group.max.size. Replacing a static member does not count as growth."""
-        limit = self.config.max_members_per_group
+        limit = self._rebalancer.config.max_members_per_group
         if group.state is GroupState.PREPARING_REBALANCE:
             # Count only the members that have rejoined, so that a group above a lowered limit evicts the members
             # that rejoin last.
@@ -90,7 +89,7 @@ class Joiner:
     # -- new members
 
     def _issue_member_id(self, group: Group, request: JoinRequest, reply: JoinReply) -> None:
-        if len(group.pending) >= self.config.max_members_per_group:
+        if len(group.pending) >= self._rebalancer.config.max_members_per_group:
             return self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
         member_id = self._new_member_id(request.client_id)
         self._rebalancer.add_pending(group, member_id, request.session_timeout_ms)
@@ -103,7 +102,7 @@ class Joiner:
             group.newcomer = True
         group.add(member, request.protocol_type)
         group.hold_join(member, reply)
-        self._rebalancer.start_session(group, member, self.config.new_member_join_timeout_ms)
+        self._rebalancer.start_session(group, member, self._rebalancer.config.new_member_join_timeout_ms)
         self._rebalancer.prepare_or_complete(group)
 
     # -- known members

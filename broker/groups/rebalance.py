@@ -13,7 +13,7 @@ Source: classic groups in Kafka's group coordinator; KIP-62, KIP-134, KIP-345, K
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -52,15 +52,21 @@ class Rebalancer:
         self.deadlines = Deadlines()
         self.budget = Budget(config.max_memory_bytes, elsewhere)
         self.groups: dict[str, Group] = {}
+        self.consumer_groups: Sized = ()
+        """The shard's KIP-848 groups, which count towards the same limit."""
         # The latest time passed to any call. Store callbacks pass no time and use this slightly stale value.
         self.now_ms = 0
         self._store = store
 
+    def advance(self, now_ms: int) -> None:
+        self.now_ms = max(self.now_ms, now_ms)
+
     # -- groups
 
-    def is_full(self, other_groups: int = 0) -> bool:
-        """Return whether the node has `max_groups` groups. `other_groups` is this shard's number of KIP-848 groups."""
-        return len(self.groups) + other_groups + self.budget.elsewhere().groups >= self.config.max_groups
+    def is_full(self) -> bool:
+        """Return whether the node has `max_groups` groups."""
+        here = len(self.groups) + len(self.consumer_groups)
+        return here + self.budget.elsewhere().groups >= self.config.max_groups
 
     def adopt(self, group: Group) -> Group:
         """Register a group and bind its deadlines."""

@@ -66,7 +66,7 @@ class Migration:
         """
         classic = self._rebalancer.groups.get(group_id)
         if classic is None:
-            if self._rebalancer.is_full(len(self._core.groups)):
+            if self._rebalancer.is_full():
                 raise KafkaError(
                     ErrorCode.group_max_size_reached, "this broker has reached its limit of groups"
                 )

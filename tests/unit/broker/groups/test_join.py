@@ -350,7 +350,7 @@ class TestLimits:
 
     def test_memory_is_released(self) -> None:
         world = World()
-        budget = world.coordinator._rebalancer.budget
+        budget = world.coordinator.rebalancer.budget
         anna = world.member("anna", instance="a")
         ben = world.member("ben", protocols=(("range", bytes(500)), ("sticky", bytes(500))))
         world.settle(anna, ben)

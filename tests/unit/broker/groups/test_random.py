@@ -234,7 +234,7 @@ class Chaos:
 
 def check_books(world: World) -> None:
     """Assert that the coordinator's counters match its actual state."""
-    rebalancer = world.coordinator._rebalancer
+    rebalancer = world.coordinator.rebalancer
     used_bytes = 0
     for group in rebalancer.groups.values():
         check_group(group)
@@ -309,7 +309,7 @@ def silence(chaos: Chaos) -> None:
     assert world.state() is GroupState.EMPTY
     assert world.record()["members"] == {}
     assert world.coordinator.next_deadline() is None
-    assert world.coordinator._rebalancer.budget.used_bytes == 0
+    assert world.coordinator.rebalancer.budget.used_bytes == 0
     check_books(world)
 
 

@@ -315,7 +315,7 @@ def test_names_and_a_pattern_at_once() -> None:
 def test_unused_patterns_are_dropped() -> None:
     world = ConsumerWorld()
     anna, ben = world.consumers("anna", "ben", topics=None, pattern="o.*")
-    patterns = world.coordinator._consumer._core.patterns
+    patterns = world.coordinator._consumer.patterns
     world.settle(anna, ben)
     assert len(patterns) == 1
     anna.subscribe(pattern="or.*")

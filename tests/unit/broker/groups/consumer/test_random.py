@@ -239,7 +239,7 @@ class Chaos:
 
 def check_books(chaos: Chaos) -> None:
     world = chaos.world
-    core = world.coordinator._consumer._core
+    core = world.coordinator._consumer
     used_bytes = 0
     for group in core.groups.values():
         check_group(group)
@@ -358,7 +358,7 @@ def calm(chaos: Chaos) -> None:
 
 
 def subscribes(world: ConsumerWorld, client: Client, topic: str) -> bool:
-    patterns = world.coordinator._consumer._core.patterns
+    patterns = world.coordinator._consumer.patterns
     if isinstance(client, NewClient) and client.pattern and topic in patterns.matches(client.pattern):
         return True
     return topic in (client.topics or ())
