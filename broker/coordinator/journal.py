@@ -256,12 +256,6 @@ class ShardJournal:
         elif lsn <= self._appended_lsn or self.write():
             self._commit(lsn)
 
-    def when_recorded(self, lsn: int, callback: Callback) -> None:
-        if self.closed:
-            self._scheduler.call_soon(callback, self.failure)
-        else:
-            self.when_durable(lsn, callback)
-
     def _commit(self, lsn: int) -> None:
         """Flush the record that contains `lsn`, and then notify the waiters."""
         if lsn <= self._durable_lsn:

@@ -84,12 +84,6 @@ class LeaderJournal:
         if lsn <= self.durable_lsn or self.failure is not None:
             self._wake()
 
-    def when_recorded(self, lsn: int, callback: Callback) -> None:
-        if self.failure is None:
-            self.when_durable(min(lsn, self._assigned_lsn), callback)
-        else:
-            self._scheduler.call_soon(callback, self.failure)
-
     # Called by the Raft group.
 
     def committed(self, lsn: int) -> None:
@@ -155,9 +149,6 @@ class FollowerJournal:
         self._waiters.add(lsn, callback)
         if lsn <= self.durable_lsn:
             self._scheduler.call_soon(self._waiters.fire, self.durable_lsn)
-
-    def when_recorded(self, lsn: int, callback: Callback) -> None:
-        self.when_durable(lsn, callback)
 
     def applied(self, lsn: int) -> None:
         self.durable_lsn = lsn

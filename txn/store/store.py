@@ -157,7 +157,10 @@ class MetaStore:
         error, because the caller's own state may be ahead of the record.
         """
         record = self.get(key)
-        self._journal.when_recorded(record.version if record is not None else self.lsn, callback)
+        if self.failure is None:
+            self.when_durable(record.version if record is not None else self.lsn, callback)
+        else:
+            self.when_replicated(callback)  # A barrier fails when the term has ended.
 
     @property
     def failure(self) -> StoreFailed | None:

@@ -96,8 +96,6 @@ class Journal:
     def when_durable(self, lsn: int, done: Callback) -> None:
         self._leader.when_committed(lsn, done)
 
-    when_recorded = when_durable
-
     def confirm(self, lsn: Position, barriers: Round, done: Callback) -> None:
         fault_point("shard.confirm-leadership").function(self, lsn, barriers, done)
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
-from txn.store import Applied, MetaStore, Op, Options, Replicated
+from txn.store import Applied, MetaStore, NotLeading, Op, Options, Replicated
 
 OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
 
@@ -35,6 +35,10 @@ class Node:
         self.last += 1
         self.log[self.last] = (payload, lost)
         return self.last
+
+    def barrier(self, done: Callable[[Exception | None], None]) -> None:
+        """No majority ever confirms this node."""
+        self.scheduler.call_soon(done, NotLeading(None))
 
     def lead(self) -> MetaStore:
         """Become leader, after the first entry of the new term."""
