@@ -8,7 +8,7 @@ from broker.config import group_settings
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.groups import ConsumerConfig, GroupConfig, MigrationPolicy
-from txn.coordinator.coordinator import TxnConfig
+from txn.core.node import TxnConfig
 
 
 def transaction_config(config: BrokerConfig) -> TxnConfig:

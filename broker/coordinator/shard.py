@@ -110,7 +110,7 @@ class CoordinatorShard:
     def reconfigure(self) -> None:
         """Apply this node's current settings."""
         config = self.config
-        self.coordinator.limit_timeouts(config.transaction_max_timeout_ms)
+        self.coordinator.ids.max_timeout_ms = config.transaction_max_timeout_ms
         self.groups.reconfigure(configs.group_config(config))
 
     def close(self) -> None:

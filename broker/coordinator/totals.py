@@ -19,7 +19,7 @@ class ShardTotals:
         self._shards = shards
 
     def transactional_ids(self) -> int:
-        return sum(shard.coordinator.id_count for shard in self._shards())
+        return sum(len(shard.coordinator.ids) for shard in self._shards())
 
     def open_transactions(self) -> int:
         return sum(map(len, self._shards().open_transactions.values()))

@@ -16,7 +16,6 @@ durability comes from the injected store, and participants are reached through t
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
 
 from storage.io.clock import Scheduler
 from txn import keys
@@ -27,29 +26,13 @@ from txn.coordinator.open_transactions import OpenTransactions
 from txn.coordinator.verification import Verification
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, IdentityReply, InitRequest
-from txn.core.node import NodeTotals, ProducerIdSource
+from txn.core.node import NodeTotals, ProducerIdSource, TxnConfig
 from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator, Vote
 from txn.multi_producer.sink_expiry import SinkExpiry
-from txn.multi_producer.state import GroupLimits, MultiProducerTransaction
+from txn.multi_producer.state import MultiProducerTransaction
 from txn.multi_producer.transactions import MultiProducerTransactions
 from txn.store import MetaStore
 from txn.transaction import Transaction, TransactionalId
-
-
-@dataclass(frozen=True, slots=True)
-class TxnConfig:
-    """Limits of the transaction coordinator. Times are in milliseconds."""
-
-    max_timeout_ms: int = 900_000
-    durable_threshold_ms: int = 60_000
-    """Producers with a transaction timeout above this get durable transactions (`TransactionalId.durable`)."""
-    two_phase_commit: bool = False
-    """Whether producers may request two-phase commit (KIP-939), whose transactions never time out."""
-    max_open_transactions: int = 20_000
-    max_open_transactions_per_principal: int = 5_000
-    max_transactional_ids: int = 1_000_000
-    max_partitions_per_transaction: int = 20_000
-    groups: GroupLimits = field(default_factory=GroupLimits)
 
 
 class Coordinator:
@@ -69,38 +52,27 @@ class Coordinator:
         totals: NodeTotals,
         producer_ids: ProducerIdSource,
     ) -> None:
-        self._ids = Identities(
+        self.ids = Identities(
             store,
             scheduler,
             term=term,
             fence_term=fence_term,
             new_epoch_term=new_epoch_term,
-            max_ids=config.max_transactional_ids,
-            max_timeout_ms=config.max_timeout_ms,
-            durable_threshold_ms=config.durable_threshold_ms,
+            config=config,
             totals=totals,
             producer_ids=producer_ids,
-            two_phase_enabled=config.two_phase_commit,
         )
         self.ending = ending
         self.committing = ending.committing
-        self._ids.fence = ending.fence
-        self.open = OpenTransactions(
-            store,
-            scheduler,
-            self._ids,
-            ending,
-            seqs=keys.seqs_of_term(shard, term),
-            max_open=config.max_open_transactions,
-            max_open_per_owner=config.max_open_transactions_per_principal,
-            totals=totals,
-        )
+        self.ids.fence = ending.fence
+        seqs = keys.seqs_of_term(shard, term)
+        self.open = OpenTransactions(store, scheduler, self.ids, ending, config, seqs=seqs, totals=totals)
         self.multi_producer = MultiProducerTransactions(
             store,
             scheduler,
-            self._ids,
+            self.ids,
             ending,
-            limits=config.groups,
+            config=config,
             totals=totals,
             begin=self.open.begin,
             postpone=self.open.postpone,
@@ -108,18 +80,18 @@ class Coordinator:
         )
         self.open.forget_member = self.multi_producer.forget_member
         self.admission = Verification(
-            store, self._ids, self.open, max_partitions=config.max_partitions_per_transaction
+            store, self.ids, self.open, max_partitions=config.max_partitions_per_transaction
         )
         self._joins = Joins(store, scheduler, self.open, self.admission)
-        self.ends = EndTxnHandler(self._ids, self.open, ending, self.multi_producer)
-        self.id_expiry = IdExpiry(store, self._ids, self.multi_producer.undecided)
+        self.ends = EndTxnHandler(self.ids, self.open, ending, self.multi_producer)
+        self.id_expiry = IdExpiry(store, self.ids, self.multi_producer.undecided)
         self.sink_expiry = SinkExpiry(store, self.multi_producer.undecided_sinks)
 
     def restore(
         self, ids: Iterable[TransactionalId], groups: Iterable[MultiProducerTransaction] = ()
     ) -> None:
         """Load the recovered transactional ids, their open transactions and the multi-producer transactions."""
-        self._ids.restore(ids)
+        self.ids.restore(ids)
         self.multi_producer.restore(groups)
         self.open.restore()
 
@@ -135,23 +107,11 @@ class Coordinator:
             self.ending.on_query(message, reply)
 
     def get(self, transactional_id: str) -> TransactionalId | None:
-        return self._ids.get(transactional_id)
-
-    def release(self, held: TransactionalId) -> None:
-        """Mark the id as no longer busy and resume the requests that were waiting for it."""
-        self._ids.release(held)
-
-    def limit_timeouts(self, max_timeout_ms: int) -> None:
-        """Set the maximum transaction timeout for subsequent InitProducerId requests."""
-        self._ids.max_timeout_ms = max_timeout_ms
-
-    @property
-    def id_count(self) -> int:
-        return len(self._ids)
+        return self.ids.get(transactional_id)
 
     def transactional_ids(self) -> Iterator[TransactionalId]:
         """Iterate over all transactional ids."""
-        return iter(self._ids)
+        return iter(self.ids)
 
     def open_transactions(self) -> Iterator[Transaction]:
         """Yield the open transactions and the members of undecided multi-producer transactions."""
@@ -161,7 +121,7 @@ class Coordinator:
 
     def init_producer(self, request: InitRequest, reply: IdentityReply) -> None:
         """Handle InitProducerId; see `Identities.init_producer`."""
-        self._ids.init_producer(request, self.open.abort, reply)
+        self.ids.init_producer(request, self.open.abort, reply)
 
     def forget_topic(self, name: str) -> None:
         """Remove the partitions of a deleted topic from all undecided transactions, which can still commit."""

@@ -15,9 +15,9 @@ from functools import partial
 
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.coordinator.coordinator import Coordinator, TxnConfig
+from txn.coordinator.coordinator import Coordinator
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.node import NodeTotals, ProducerIdSource
+from txn.core.node import NodeTotals, ProducerIdSource, TxnConfig
 from txn.core.routes import Routes
 from txn.core.stats import TransactionStats
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
@@ -229,7 +229,7 @@ def _resume(coordinator: Coordinator, found: LoadResult, ending: list[Transactio
             protocol.recover_committed(transaction, lsn)
         else:
             protocol.recover_aborted(
-                transaction, partial(coordinator.release, held) if held else lambda: None
+                transaction, partial(coordinator.ids.release, held) if held else lambda: None
             )
 
 

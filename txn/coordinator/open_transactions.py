@@ -17,7 +17,7 @@ from storage.io.histogram import stopwatch
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, unavailable
-from txn.core.node import NodeTotals
+from txn.core.node import NodeTotals, TxnConfig
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore, Put, StoreFailed
 from txn.transaction import NEVER_MS, AbortCause, LastEnd, State, Transaction, TransactionalId
@@ -38,18 +38,17 @@ class OpenTransactions:
         scheduler: Scheduler,
         identities: Identities,
         ending: CommitProtocol,
+        config: TxnConfig,
         *,
         seqs: range,
-        max_open: int,
-        max_open_per_owner: int,
         totals: NodeTotals,
     ) -> None:
         self._store = store
         self._scheduler = scheduler
         self._ids = identities
         self._ending = ending
-        self._max_open = max_open
-        self._max_open_per_owner = max_open_per_owner
+        self._max_open = config.max_open_transactions
+        self._max_open_per_owner = config.max_open_transactions_per_principal
         self._totals = totals
         self.by_owner: Counter[str] = Counter()
         """The number of open transactions of each authenticated principal."""

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.core.node import NodeTotals, ProducerIdSource
+from txn.core.node import NodeTotals, ProducerIdSource, TxnConfig
 from txn.retry import apply_with_retry
 from txn.store import MetaStore, Op, Put, StoreFailed
 from txn.transaction import AbortCause, Transaction, TransactionalId
@@ -73,10 +73,7 @@ class Identities:
         term: int,
         fence_term: int,
         new_epoch_term: int,
-        max_ids: int,
-        max_timeout_ms: int,
-        durable_threshold_ms: int,
-        two_phase_enabled: bool,
+        config: TxnConfig,
         totals: NodeTotals,
         producer_ids: ProducerIdSource,
     ) -> None:
@@ -86,10 +83,9 @@ class Identities:
         self._term = term
         self._fence_term = fence_term
         self._new_epoch_term = new_epoch_term
-        self._max_ids = max_ids
-        self.max_timeout_ms = max_timeout_ms
-        self._durable_threshold_ms = durable_threshold_ms
-        self._two_phase_enabled = two_phase_enabled
+        self._config = config
+        self.max_timeout_ms = config.max_timeout_ms
+        """A dynamic setting, which applies to later InitProducerId requests."""
         self._ids: OrderedDict[str, TransactionalId] = OrderedDict()
         """Ordered from least to most recently used."""
         self._producer_ids = producer_ids
@@ -308,7 +304,7 @@ class Identities:
             raise KafkaError(
                 ErrorCode.invalid_request, f"a transactional id must have 1 to {MAX_NAME_BYTES} bytes"
             )
-        if request.two_phase and not self._two_phase_enabled:
+        if request.two_phase and not self._config.two_phase_commit:
             raise KafkaError(
                 ErrorCode.transactional_id_authorization_failed,
                 "two-phase commit is not enabled on this broker",
@@ -330,10 +326,10 @@ class Identities:
             raise KafkaError(
                 ErrorCode.producer_fenced, f"transactional id {name!r} is unknown or has expired"
             )
-        if self._totals.transactional_ids() >= self._max_ids:
+        if self._totals.transactional_ids() >= self._config.max_transactional_ids:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"this broker has reached its limit of {self._max_ids} transactional ids",
+                f"this broker has reached its limit of {self._config.max_transactional_ids} transactional ids",
             )
         if not self._producer_ids.is_available:
             # Through the scheduler, which drops the call if this coordinator is deposed meanwhile.
@@ -355,7 +351,7 @@ class Identities:
         held.owner = request.owner
         held.timeout_ms = request.timeout_ms
         held.two_phase = request.two_phase
-        held.durable = request.two_phase or request.timeout_ms > self._durable_threshold_ms
+        held.durable = request.two_phase or request.timeout_ms > self._config.durable_threshold_ms
 
     def _reinitialize(
         self,

@@ -3,9 +3,28 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import Protocol
 
 from wire.errors import KafkaError
+
+
+@dataclass(frozen=True, slots=True)
+class TxnConfig:
+    """Limits of the transaction coordinator. Times are in milliseconds."""
+
+    max_timeout_ms: int = 900_000
+    durable_threshold_ms: int = 60_000
+    """Producers with a transaction timeout above this get durable transactions (`TransactionalId.durable`)."""
+    two_phase_commit: bool = False
+    """Whether producers may request two-phase commit (KIP-939), whose transactions never time out."""
+    max_open_transactions: int = 20_000
+    max_open_transactions_per_principal: int = 5_000
+    max_transactional_ids: int = 1_000_000
+    max_partitions_per_transaction: int = 20_000
+    max_multi_producer_transactions: int = 10_000
+    max_multi_producer_members: int = 100_000
+    max_multi_producer_timeout_ms: int = 86_400_000
 
 
 class NodeTotals(Protocol):

@@ -49,15 +49,6 @@ class GroupOutcome:
     fingerprint: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class GroupLimits:
-    """Limits on undecided multi-producer transactions, on members per transaction, and on the timeout in ms."""
-
-    groups: int = 10_000
-    members: int = 100_000
-    timeout_ms: int = 86_400_000
-
-
 OutcomeReply = Callable[[GroupOutcome | KafkaError], None]
 
 

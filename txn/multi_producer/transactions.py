@@ -22,11 +22,10 @@ from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, Reply, refusals, unavailable
-from txn.core.node import NodeTotals
+from txn.core.node import NodeTotals, TxnConfig
 from txn.multi_producer.excluded_members import ExcludedMembers
 from txn.multi_producer.state import (
     OFFSETS_MEMBER,
-    GroupLimits,
     GroupOutcome,
     GroupState,
     MultiProducerTransaction,
@@ -35,12 +34,7 @@ from txn.multi_producer.state import (
 )
 from txn.retry import AGAIN_MS, apply_with_retry
 from txn.store import Delete, LimitExceeded, MetaStore, Op, Put, StoreFailed
-from txn.transaction import (
-    Membership,
-    State,
-    Transaction,
-    TransactionalId,
-)
+from txn.transaction import Membership, State, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_TIMER_MS = 60_000
@@ -56,7 +50,7 @@ class MultiProducerTransactions:
         identities: Identities,
         ending: CommitProtocol,
         *,
-        limits: GroupLimits,
+        config: TxnConfig,
         totals: NodeTotals,
         begin: Callable[[TransactionalId], Transaction],
         postpone: Callable[[Transaction, int], None],
@@ -66,7 +60,9 @@ class MultiProducerTransactions:
         self._scheduler = scheduler
         self._ids = identities
         self._ending = ending
-        self._limits = limits
+        self._max_groups = config.max_multi_producer_transactions
+        self._max_members = config.max_multi_producer_members
+        self._max_timeout_ms = config.max_multi_producer_timeout_ms
         self._totals = totals
         self._begin = begin
         self._postpone = postpone
@@ -190,19 +186,19 @@ class MultiProducerTransactions:
         self._store.when_record_durable(key, lambda error: reply(unavailable(error) if error else outcome))
 
     def _check_time(self, timeout_ms: int) -> None:
-        if not 0 < timeout_ms <= self._limits.timeout_ms:
+        if not 0 < timeout_ms <= self._max_timeout_ms:
             raise KafkaError(
                 ErrorCode.invalid_transaction_timeout,
-                f"the multi-producer timeout must be 1 to {self._limits.timeout_ms} ms, got {timeout_ms}",
+                f"the multi-producer timeout must be 1 to {self._max_timeout_ms} ms, got {timeout_ms}",
             )
 
     def _open(
         self, sink: str, batch: int, attempt: str, generation: int, timeout_ms: int
     ) -> MultiProducerTransaction:
-        if self._totals.multi_producer_transactions() >= self._limits.groups:
+        if self._totals.multi_producer_transactions() >= self._max_groups:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"this broker has reached its limit of {self._limits.groups} multi-producer transactions",
+                f"this broker has reached its limit of {self._max_groups} multi-producer transactions",
             )
         deadline_ms = self._scheduler.now_ms() + timeout_ms
         group = MultiProducerTransaction(sink, batch, attempt, generation, deadline_ms)
@@ -227,10 +223,10 @@ class MultiProducerTransactions:
                 ErrorCode.invalid_txn_state,
                 f"the transaction of {held.name!r} is enlisted elsewhere: {transaction.membership}",
             )
-        if len(group.members) >= self._limits.members and transaction.key not in group.members:
+        if len(group.members) >= self._max_members and transaction.key not in group.members:
             raise KafkaError(
                 ErrorCode.policy_violation,
-                f"a multi-producer transaction may have at most {self._limits.members} members",
+                f"a multi-producer transaction may have at most {self._max_members} members",
             )
         transaction.membership = wanted
         self._postpone(transaction, group.deadline_ms)
@@ -281,7 +277,7 @@ class MultiProducerTransactions:
             return
         with refusals(reply):
             if group is None and not winners:
-                group = self._open(sink, batch, attempt, 0, self._limits.timeout_ms)
+                group = self._open(sink, batch, attempt, 0, self._max_timeout_ms)
             elif group is not None and not winners and not group.attempt and attempt not in group.superseded:
                 # An empty batch has no members to enlist, so the commit itself starts the attempt after an aborted
                 # one.

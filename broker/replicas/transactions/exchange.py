@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 from uuid import UUID
 
 from broker.peers.transactions import AbortRequest, Ack, Refused, TransactionMessages
@@ -17,6 +17,7 @@ from broker.replicas.topics import RangeTopics
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from txn import keys
+from txn.coordinator.coordinator import Coordinator
 from txn.core.routes import LOST
 from txn.messages import (
     Committed,
@@ -24,7 +25,6 @@ from txn.messages import (
     Joined,
     Prepare,
     Scope,
-    SendToParticipant,
     ToCoordinator,
     ToParticipant,
     Vote,
@@ -38,10 +38,6 @@ MAX_HOLD_MS: Final = 5
 _OF_OPEN_TRANSACTIONS: Final = frozenset({Join, Joined, Vote})
 MAX_DELETED_TOPICS: Final = 10_000
 """How many ids of deleted topics are remembered. A forgotten one costs another metadata barrier."""
-
-
-class LocalCoordinator(Protocol):
-    def receive(self, message: ToCoordinator, reply: SendToParticipant) -> None: ...
 
 
 class Exchange:
@@ -62,7 +58,7 @@ class Exchange:
         *,
         range_leader: Callable[[int], int | None],
         shard_leader: Callable[[int], int | None],
-        coordinator: Callable[[int], LocalCoordinator | None],
+        coordinator: Callable[[int], Coordinator | None],
     ) -> None:
         self.range_participant: Callable[[int], Participant | None] = lambda group: None
         """Returns a range's participant if this node leads the range and has committed in its term."""

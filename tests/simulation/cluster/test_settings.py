@@ -122,12 +122,12 @@ def test_controller_services_apply_changed_settings():
     assert alter(cluster, 0, "", ("transaction.max.timeout.ms", SET, "77777"))[0] is ErrorCode.none
     cluster.advance(100)
     assert controller.node.controller.config.group_max_session_timeout_ms == 123456
-    assert cluster.shard_of("x").coordinator._ids.max_timeout_ms == 77777
+    assert cluster.shard_of("x").coordinator.ids.max_timeout_ms == 77777
     # The next controller uses its own per-broker settings.
     cluster.cut_power(controller.node_id)
     after = cluster.controller()
     assert after.node.controller.config.group_max_session_timeout_ms != 123456
-    assert cluster.shard_of("x").coordinator._ids.max_timeout_ms == 77777
+    assert cluster.shard_of("x").coordinator.ids.max_timeout_ms == 77777
 
 
 def test_invalid_setting_is_refused_and_not_stored():

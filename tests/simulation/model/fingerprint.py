@@ -21,8 +21,8 @@ from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any
 from uuid import UUID
 
+from txn.core.node import TxnConfig
 from txn.core.stats import TransactionStats
-from txn.multi_producer.state import GroupLimits
 from txn.store import MetaStore
 
 
@@ -41,7 +41,7 @@ class Constant:
 
 
 _PLAIN = frozenset({int, str, bytes, bool, type(None)})
-_IGNORED = (float, TransactionStats, GroupLimits, MetaStore)
+_IGNORED = (float, TransactionStats, TxnConfig, MetaStore)
 _Visit = Callable[["_Walk", Any], None]
 
 

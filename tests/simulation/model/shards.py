@@ -19,9 +19,9 @@ from tests.simulation.model.oracle import Value, View, Violation
 from tests.simulation.model.process import Address, Callback, Envelope, Input, Leader, Request, Response
 from tests.support.fault_points import fault_point
 from txn import keys
-from txn.coordinator.coordinator import TxnConfig
 from txn.coordinator.load import load_coordinator
 from txn.core.identities import InitRequest
+from txn.core.node import TxnConfig
 from txn.core.stats import TransactionStats
 from txn.messages import Committed, Resolve, Scope, Status, ToCoordinator, ToParticipant
 from txn.store import MetaStore, TryAgain
