@@ -14,7 +14,6 @@ from typing import Final
 from uuid import UUID
 
 from broker.api.forwarding import Relay
-from broker.app.catch_up import catch_up, serve_commit_index
 from broker.app.cluster_membership import ClusterMembership
 from broker.app.leaderships import Leaderships
 from broker.app.lost_state import LostState
@@ -307,7 +306,7 @@ class ClusterNode:
             self._hard_states,
             self.replica_manager,
             self.membership.directory,
-            self._catch_up_again,
+            self.metadata_barrier.catch_up,
         )
         self._repair = ReplicaRepair(
             disk,
@@ -355,7 +354,6 @@ class ClusterNode:
             serve=self._serve,
             end=self._stop_serving,
         )
-        self._has_caught_up = False
         self._probe = Probe(self, scheduler)
         self.shard_services = NodeServices(
             settings=self._settings.settings,
@@ -392,7 +390,6 @@ class ClusterNode:
             self.transactions.participants,
             self.transactions.read_barrier,
             access=self.access,
-            has_caught_up=lambda: self._has_caught_up,
             monitor=self.monitor,
             fetch_sessions=FetchSessionCache(scheduler, config, new_uuid),
             tiering=self.tiering,
@@ -442,22 +439,15 @@ class ClusterNode:
         # Announce the client address at once: the controller places replicas only on nodes that sent a heartbeat.
         self.membership.directory.tick()
 
-        await catch_up(self._scheduler, self.rpc, self.metadata)
-        self._has_caught_up = True
+        await self.metadata_barrier.catch_up()
         self.node.on_caught_up()
         self.access.caught_up()
-        # Deferred, so that the watches first deliver the records that were just applied.
-        await next_iteration(self._scheduler)
         self.replica_manager.on_caught_up()
         self._on_tick()
         try:
             await self._lost_state.on_replicas_known()
         except OSError as error:
             self.fatal(error)
-
-    async def _catch_up_again(self) -> None:
-        await catch_up(self._scheduler, self.rpc, self.metadata)
-        await next_iteration(self._scheduler)  # as in `_join`
 
     def _make_shard(
         self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
@@ -466,11 +456,12 @@ class ClusterNode:
 
     async def _await_metadata(self, index: int) -> None:
         """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""
-        while not self._has_caught_up:
+        while not self.node.has_caught_up:
             await sleep(self._scheduler, CATCH_UP_POLL_MS)
         if self.metadata.replicated.applied_lsn < index:
-            await catch_up(self._scheduler, self.rpc, self.metadata)
-        await next_iteration(self._scheduler)  # as in `_join`
+            await self.metadata_barrier.catch_up()
+        # The watches must first deliver the records that were just applied.
+        await next_iteration(self._scheduler)
 
     def _join_metadata_group(self) -> None:
         state = self._hard_states.state(METADATA_GROUP)
@@ -484,7 +475,6 @@ class ClusterNode:
         self._records.watch(view)
         self.log_starts.watch(view)
         self.membership.watch(view)
-        serve_commit_index(self.rpc, self.metadata)
 
     # Events from records and replicas.
 

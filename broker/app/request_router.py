@@ -78,7 +78,6 @@ class RequestRouter:
         participants: RangeParticipants,
         read_barrier: ReadBarrier,
         access: AccessControl,
-        has_caught_up: Callable[[], bool],
         monitor: Monitor,
         fetch_sessions: FetchSessionCache,
         tiering: Tiering,
@@ -102,7 +101,7 @@ class RequestRouter:
         self.controller: Controller | None = None
         self._begin_confirmation: BeginConfirmation | None = None
         self._relay = relay
-        self._has_caught_up = has_caught_up
+        self.has_caught_up = False
         self._cluster_id = cluster_id
         self._most_asked = 1000
         self._asked: list[Call] = []
@@ -223,6 +222,7 @@ class RequestRouter:
 
     def on_caught_up(self) -> None:
         """Stop delaying data requests, also on open connections."""
+        self.has_caught_up = True
         self.handlers.update(self._of_data)
 
     def _when_caught_up(self, handler: Handler) -> Handler:
@@ -230,15 +230,20 @@ class RequestRouter:
 
         def handle(node: Any, call: Call, request: Any) -> None:
             call.hold()
-            wait(self.scheduler.monotonic_ms() + MAX_HELD_MS, node, call, request)
-
-        def wait(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
-            if self._has_caught_up() or self.scheduler.monotonic_ms() > deadline_ms:
-                call.release(lambda: handler(node, call, request))
-            else:
-                self.scheduler.call_later(RECHECK_MS, wait, deadline_ms, node, call, request)
+            deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
+            run = partial(handler, node, call, request)
+            self._release_after(lambda: not self.has_caught_up, deadline_ms, call, run)
 
         return handle
+
+    def _release_after(
+        self, is_blocked: Callable[[], bool], deadline_ms: int, call: Call, then: Callable[[], None]
+    ) -> None:
+        """Release a held call and run `then`, as soon as `is_blocked` is false or the deadline has passed."""
+        if self.scheduler.monotonic_ms() <= deadline_ms and is_blocked():
+            self.scheduler.call_later(RECHECK_MS, self._release_after, is_blocked, deadline_ms, call, then)
+        else:
+            call.release(then)
 
     # Requests whose route depends on their content or on this node's state.
 
@@ -261,7 +266,7 @@ class RequestRouter:
         """Answer locally unless a topic is unknown here. It may be new, or may have to be created."""
         if self._is_cut_off(call):
             return
-        knows = self._has_caught_up() and all(self._knows(one) for one in request.topics or ())
+        knows = self.has_caught_up and all(self._knows(one) for one in request.topics or ())
         if self.controller is None and knows:
             metadata.describe(self, call, request)
         else:
@@ -374,13 +379,7 @@ class RequestRouter:
             otherwise()
         else:
             call.hold()
-            self._wait(call, request, deadline_ms, again)
-
-    def _wait(self, call: Call, request: Any, deadline_ms: int, again: Callable[[], None]) -> None:
-        if self.scheduler.monotonic_ms() <= deadline_ms and self._is_handed_over(call, request):
-            self.scheduler.call_later(RECHECK_MS, self._wait, call, request, deadline_ms, again)
-        else:
-            call.release(again)
+            self._release_after(partial(self._is_handed_over, call, request), deadline_ms, call, again)
 
     def _is_handed_over(self, call: Call, request: Any) -> bool:
         return any(self.cluster.is_held_for_split_or_merge(one) for one, _ in self._batches(call, request))
