@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Final
 from uuid import UUID
 
@@ -17,7 +18,6 @@ from broker.api.forwarding import Relay
 from broker.app.cluster_membership import ClusterMembership
 from broker.app.leaderships import Leaderships
 from broker.app.lost_state import LostState
-from broker.app.metadata_leader import MetadataLeader
 from broker.app.request_router import RequestRouter
 from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
@@ -78,7 +78,7 @@ from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
 from txn import keys
-from txn.store import MetaStore, Options
+from txn.store import MetaStore, Options, StoreFailed
 
 log = logging.getLogger("sealog")
 
@@ -86,7 +86,7 @@ RECONCILE_MS: Final = 10
 """The minimum interval at which changes of records and leaders wake the controller."""
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
-CATCH_UP_POLL_MS: Final = 1
+POLL_MS: Final = 1
 SINGLE_BROKER_LOG: Final = LogLimits(part_bytes=4 << 20, keep_bytes=0)
 """Without followers, the metadata log is needed only after its snapshot. A start reads all of it."""
 _CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
@@ -108,8 +108,6 @@ class ClusterNode:
         relay: Relay,
         compaction_worker: Worker,
         *,
-        on_ready: Callable[[], None],
-        on_controller: Callable[[int], None],
         fatal: Callable[[Exception], None],
         raft_config: Config,
         boot_id: str,
@@ -121,8 +119,6 @@ class ClusterNode:
             peers: The peer addresses in `--peers`, by node id. Empty for a single broker.
             jitter: Returns a random number between 0 and 1, for election timeouts.
             relay: Forwards client requests to the controller.
-            on_ready: Called when the node has joined the metadata group.
-            on_controller: Called with the term when the node starts to serve as the controller.
             fatal: Called when the process has to stop.
             boot_id: The kernel's boot id, to detect that unflushed writes may have been lost.
             remote_workers: Runs the jobs of tiered storage; None if no object store is configured.
@@ -142,8 +138,6 @@ class ClusterNode:
         self._config = config
         self._heartbeat_ms = raft_config.heartbeat_ms
         self._new_uuid = new_uuid
-        self._on_ready = on_ready
-        self._on_controller = on_controller
         self.fatal = fatal
         self.tasks = TaskScope()
         may_rebuild = config.repair_damaged_replicas and bool(peers)
@@ -182,7 +176,7 @@ class ClusterNode:
                 METADATA_DIRECTORY,
                 rpc=self.rpc,
                 on_lead=self._lead,
-                on_follow=lambda: self._metadata_leader.follow(),
+                on_follow=self._follow,
                 fatal=fatal,
                 options=Options(snapshot_log_bytes=config.snapshot_log_bytes),
                 limits=LogLimits() if peers else SINGLE_BROKER_LOG,
@@ -347,13 +341,8 @@ class ClusterNode:
             loads=lambda: self.node.controller.balancer.loads if self.node.controller is not None else None,
         )
         self._settings = FollowedSettings(config, self._reconfigured)
-        self._metadata_leader: MetadataLeader = MetadataLeader(
-            scheduler,
-            knows_all=self.topics.knows_all,
-            make=self._create_controller,
-            serve=self._serve,
-            end=self._stop_serving,
-        )
+        self._controller_tasks: TermTasks | None = None
+        """Runs all work of the controller, so that it ends with the term."""
         self._probe = Probe(self, scheduler)
         self.shard_services = NodeServices(
             settings=self._settings.settings,
@@ -435,7 +424,7 @@ class ClusterNode:
         except (OSError, Fatal) as error:
             self.fatal(error)
             return
-        self._on_ready()
+        log.info("node %d has joined the cluster", self.node_id)
         # Announce the client address at once: the controller places replicas only on nodes that sent a heartbeat.
         self.membership.directory.tick()
 
@@ -457,7 +446,7 @@ class ClusterNode:
     async def _await_metadata(self, index: int) -> None:
         """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""
         while not self.node.has_caught_up:
-            await sleep(self._scheduler, CATCH_UP_POLL_MS)
+            await sleep(self._scheduler, POLL_MS)
         if self.metadata.replicated.applied_lsn < index:
             await self.metadata_barrier.catch_up()
         # The watches must first deliver the records that were just applied.
@@ -555,7 +544,32 @@ class ClusterNode:
     def _lead(self, store: MetaStore, term: int) -> None:
         if not self.membership.is_stopping:
             self._probe.elections["metadata"] += 1
-            self._metadata_leader.lead(store, term)
+            tasks = self._controller_tasks = TermTasks(self._scheduler)
+            tasks.spawn(self._become_controller(store, term, tasks))
+
+    async def _become_controller(self, store: MetaStore, term: int, tasks: TermTasks) -> None:
+        # The controller decides by this node's view of the topics and ranges, so that must be complete.
+        while not (self.topics.knows_all(store) and store.takes()):
+            await sleep(tasks, POLL_MS)
+        try:
+            controller = self._create_controller(store, term, tasks)
+            await completion(partial(store.when_durable, store.lsn))
+        except StoreFailed as error:
+            log.info("cannot start the controller: %s", error)
+            self._follow()
+            return
+        self.node.serve_as(controller, self.metadata.begin_confirmation)
+        if self.view.has_peers:
+            MemberChanges(
+                self.rpc,
+                self.metadata.group,
+                self.membership,
+                controller.registry,
+                tasks,
+                store,
+                self.transfer_leadership,
+            )
+        log.info("node %d is the controller, in epoch %d", self.node_id, term)
 
     def _create_controller(self, store: MetaStore, term: int, term_tasks: TermTasks) -> Controller:
         return Controller(
@@ -576,24 +590,13 @@ class ClusterNode:
             ),
         )
 
-    def _serve(self, controller: Controller, term_tasks: TermTasks) -> None:
-        self.node.serve_as(controller, self.metadata.begin_confirmation)
-        if self.view.has_peers:
-            MemberChanges(
-                self.rpc,
-                self.metadata.group,
-                self.membership,
-                controller.registry,
-                term_tasks,
-                controller.store,
-                self.transfer_leadership,
-            )
-        self._on_controller(controller.term)
-
-    def _stop_serving(self, term_tasks: TermTasks) -> None:
-        self.node.serve_as(None)
-        self.rpc.cancel_calls(term_tasks)
-        self.membership.directory.extra_addresses = {}
+    def _follow(self) -> None:
+        tasks, self._controller_tasks = self._controller_tasks, None
+        if tasks is not None:
+            self.node.serve_as(None)
+            self.rpc.cancel_calls(tasks)
+            self.membership.directory.extra_addresses = {}
+            tasks.end()
 
     def transfer_leadership(self, target: int) -> None:
         """Transfer the leadership of the metadata group to node `target`, if this node has it."""
@@ -684,7 +687,7 @@ class ClusterNode:
         await self.shards.write_out()
         self.leaderships.close()
         self.shards.close()
-        self._metadata_leader.follow()
+        self._follow()
         # A replica that this process has not opened may still have unflushed writes of a killed one.
         has_opened_all = self.has_started and self.replica_manager.is_intact
         self._close()

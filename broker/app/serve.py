@@ -154,10 +154,6 @@ class _Process:
             uuid.uuid4,
             network.relay if network else NoPeers(),
             compaction,
-            on_ready=lambda: log.info("node %d has joined the cluster", config.node_id),
-            on_controller=lambda term: log.info(
-                "node %d is the controller, in epoch %d", config.node_id, term
-            ),
             fatal=self._fatal,
             boot_id=boot_id(),
             raft_config=Config(

@@ -137,8 +137,6 @@ class Controller:
             interval_ms=settings.current.layout_check_interval_ms,
             automatic=settings.current.layout_automatic,
         )
-        self.taken_over_lsn = store.lsn
-        """Durable before this controller serves a request."""
 
     @property
     def config(self) -> BrokerConfig:

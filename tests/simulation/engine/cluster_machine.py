@@ -52,8 +52,6 @@ class ClusterMachine(Machine):
             self._new_uuid,
             self,
             Worker(self.disk, process, self.random),
-            on_ready=lambda: None,
-            on_controller=lambda term: self.count("controllers"),
             fatal=lambda error: process.call_soon(self._gave_up, error),
             boot_id=f"boot-{self.boots}",
             raft_config=RAFT,

@@ -159,8 +159,6 @@ def single_broker(
         new_uuid,
         NoPeers(),
         compaction_worker,
-        on_ready=lambda: None,
-        on_controller=lambda term: None,
         fatal=fatal,
         raft_config=Config(),
         boot_id=boot_id,

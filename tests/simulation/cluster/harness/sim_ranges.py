@@ -125,8 +125,6 @@ class SimRanges:
             lambda: uuid.UUID(int=self.rng.getrandbits(128), version=4),
             Relay(self, node),
             SimCompaction(self, node, life),
-            on_ready=lambda: None,
-            on_controller=lambda term: None,
             fatal=lambda error: self._failed(node, error),
             raft_config=RAFT,
             boot_id=f"boot-{self.disks[node].boots}",
