@@ -282,14 +282,12 @@ class ClusterNode:
         self.tiering = Tiering(engine, remote_workers, scheduler, config, new_uuid)
         self.topics.on_grown = self.tiering.catalog.attach
         self.leaderships = Leaderships(
-            node_id,
+            self.host,
             scheduler,
             self.replica_manager,
             self.view,
             self.leaders,
             self.rpc,
-            metadata=lambda: self.metadata if self.membership.group is not None else None,
-            members=lambda: self.membership.members() or (),
             full_nodes=self.membership.directory.disk_full,
             on_change=self._reconciles.wake,
         )

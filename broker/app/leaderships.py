@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -11,10 +11,10 @@ from broker.metadata.leaders import Leaders
 from broker.peers.ranges import AllLeaders, LeaderChanges, TransferLeadership
 from broker.replicas.leadership_transfer import POLL_MS, best_target, transfer_leadership
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
+from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.view import RangesView
 from raftish.core.raft import Role
-from raftish.host.group import Group
+from raftish.host.host import Host
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler
@@ -30,35 +30,29 @@ class Leaderships:
     """Sends and handles the messages about range leaders.
 
     Args:
-        metadata: Returns the metadata group once this node has joined it.
-        members: Returns the members of the metadata group.
         full_nodes: The other nodes whose disks are full.
         on_change: Called when another node reports a changed leader status.
     """
 
     def __init__(
         self,
-        node_id: int,
+        host: Host,
         scheduler: Scheduler,
         replica_manager: ReplicaManager,
         view: RangesView,
         leaders: Leaders,
         rpc: RpcEndpoint,
         *,
-        metadata: Callable[[], MetadataGroup | None],
-        members: Callable[[], Collection[int]],
         full_nodes: Collection[int],
         on_change: Callable[[], None],
     ) -> None:
-        self._node_id = node_id
+        self._groups = host.groups
         self._replica_manager = replica_manager
         self._view = view
         self._leaders = leaders
         self._rpc = rpc
-        self._metadata = metadata
         self._scheduler = scheduler
         self._stop_deadline_ms: int | None = None
-        self._members = members
         self._full_nodes = full_nodes
         self._on_change = on_change
         self._announced: dict[int, tuple[Any, ...]] = {}
@@ -90,9 +84,12 @@ class Leaderships:
                 leaders[group] = led
         self._changed.clear()
         if leaders or ended:
-            for node in self._members():
-                if node != self._node_id:
-                    self._rpc.send(node, LeaderChanges(leaders, tuple(ended)))
+            for node in self._other_members():
+                self._rpc.send(node, LeaderChanges(leaders, tuple(ended)))
+
+    def _other_members(self) -> list[int]:
+        metadata = self._groups.get(METADATA_GROUP)
+        return [node for node in metadata.raft.membership if node != self._rpc.node_id] if metadata else []
 
     def forget(self, group: int) -> None:
         """Drop a range that no longer exists."""
@@ -118,12 +115,9 @@ class Leaderships:
 
     def give_up_ranges(self) -> None:
         """This node's disk is full: let replicas with space lead. If there are none, keep serving reads."""
-        excluded = {*self._view.down_nodes(), *self._full_nodes}
-        for hosted in self._replica_manager.led():
-            group = hosted.range.group if hosted.range is not None else None
-            target = best_target(group, excluded) if group is not None else None
-            if target is not None:
-                self.transfer_leadership(hosted.number, target)
+        for number, target in self._successors({*self._view.down_nodes(), *self._full_nodes}).items():
+            if number != METADATA_GROUP:
+                self.transfer_leadership(number, target)
 
     def request_transfer(self, leader: int, group: int, target: int) -> None:
         """Ask node `leader` to transfer its leadership of `group` to node `target`. The request may be lost."""
@@ -138,16 +132,13 @@ class Leaderships:
             target: The new leader, or None for the voter with the longest log.
             done: Called when the attempt is over, whether or not it succeeded.
         """
-        if number == METADATA_GROUP:
-            metadata = self._metadata()
-            if metadata is None:
-                done()
-            else:
-                transfer_leadership(metadata.group, target, self._scheduler, done)
+        group = self._groups.get(number)
+        if group is not None and number == METADATA_GROUP:
+            transfer_leadership(group, target, self._scheduler, done)
             return
         hosted, held = self._replica_manager.hosted.get(number), self._replica_manager.handed_over
         range_ = hosted.range if hosted is not None else None
-        if range_ is None or range_.group is None or not range_.leads or number in held:
+        if group is None or range_ is None or not range_.leads or number in held:
             done()
             return
 
@@ -160,7 +151,7 @@ class Leaderships:
         # Raft takes no proposals during a transfer, so Produce requests wait instead of failing.
         held.add(number)
         range_.replica.hold()
-        transfer_leadership(range_.group, target, self._scheduler, over)
+        transfer_leadership(group, target, self._scheduler, over)
 
     async def transfer_all_leaderships(self) -> None:
         """Transfer all leaderships because this node is stopping.
@@ -180,15 +171,10 @@ class Leaderships:
 
     async def _transfer_until_none_is_led(self) -> None:
         while True:
-            metadata = self._metadata()
-            groups = {
-                one.number: one.range.group for one in self._replica_manager.active() if one.range is not None
-            }
-            targets = self._transfer_targets(groups)
-            if not targets and metadata is not None:
-                groups[METADATA_GROUP] = metadata.group
-                targets = self._transfer_targets({METADATA_GROUP: metadata.group})
-            if not targets and not self._awaits_election(groups.values()):
+            targets = self._successors(self._view.down_nodes())
+            if len(targets) > 1:
+                targets.pop(METADATA_GROUP, None)
+            if not targets and not self._awaits_election():
                 return
             await gather(
                 completion(partial(self.transfer_leadership, number, target))
@@ -196,25 +182,22 @@ class Leaderships:
             )
             await sleep(self._scheduler, POLL_MS)
 
-    def _awaits_election(self, groups: Iterable[Group | None]) -> bool:
-        """Return whether this node is a candidate in one of the groups while another node is up.
+    def _awaits_election(self) -> bool:
+        """Return whether this node is a candidate in a Raft group while another node is up.
 
         If the node stopped now, its raised term would depose the group's leader when it restarts.
         """
-        away = self._view.down_nodes()
-        others_run = any(node != self._node_id and node not in away for node in self._members())
-        return others_run and any(one is not None and one.raft.role is Role.CANDIDATE for one in groups)
+        others_run = set(self._other_members()).difference(self._view.down_nodes())
+        return bool(others_run) and any(
+            one.failure is None and one.raft.role is Role.CANDIDATE for one in self._groups.values()
+        )
 
-    def _transfer_targets(self, groups: Mapping[int, Group | None]) -> dict[int, int]:
-        """Choose a successor for each of these groups that this node leads, among nodes that are not down or
-        stopping."""
-        away = self._view.down_nodes()
+    def _successors(self, excluded: Collection[int]) -> dict[int, int]:
+        """Choose a successor outside `excluded` for each Raft group that this node leads, if there is one."""
         return {
             number: target
-            for number, group in groups.items()
-            if group is not None
-            and group.failure is None
-            and (target := best_target(group, away)) is not None
+            for number, group in self._groups.items()
+            if group.failure is None and (target := best_target(group, excluded)) is not None
         }
 
     def close(self) -> None:
