@@ -21,13 +21,13 @@ from broker.app.compaction_process import CompactionProcess
 from broker.app.event_loop import LoopScheduler
 from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
 from broker.app.no_peers import NoPeers
-from broker.app.observability import Observability
 from broker.app.remote_workers import DEFAULT_DIRECTORY, RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.app.single_broker import when_serving
 from broker.config.broker_config import BrokerConfig, parse_peers
 from broker.config.sources import ConfigError
-from broker.http.listener import bind
+from broker.http.context import HttpContext
+from broker.http.listener import AdminListener, bind
 from broker.metadata.data_directory import claim
 from broker.net.server import Server, descriptors_for_broker, raise_open_file_limit
 from raftish.core.config import Config
@@ -111,8 +111,13 @@ class _Process:
         security = NodeSecurity(config, node.access, self._scheduler)
         listening = await self._start(node, server, security)
         log.info("sealog listens on %s, data in %s", listening, data)
-        open_tunnel = network.transport.open_tunnel if network else None
-        observability = Observability(node.monitor, server, disk, admin_socket, security, open_tunnel)
+        node.monitor.start(disk.space, lambda: server.connection_count)
+        admin = None
+        if admin_socket is not None:
+            open_tunnel = network.transport.open_tunnel if network else None
+            context = HttpContext(node.monitor, server, disk.flush_latency, security.listeners, open_tunnel)
+            admin = AdminListener(admin_socket, context)
+            log.info("console, metrics and health checks at %s", admin.url)
         # The objects that survive startup are long-lived, so exclude them from later collections.
         gc.collect()
         gc.freeze()
@@ -122,11 +127,13 @@ class _Process:
         await self.stop.wait()
         freezes.close()
         log.info("stopping")
-        observability.stopping()
+        # Readiness fails from now on, so that load balancers stop sending clients.
+        node.monitor.stop()
         # Transfer while still serving, so that clients learn the new leaders without losing a request.
         await self._unless_failed(node.transfer_all_leaderships)
         # Close the listeners first, so that a half-stopped node answers no request.
-        await observability.close()
+        if admin is not None:
+            await admin.close()
         await server.close()
         security.close()
         await compaction.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Final, NamedTuple
@@ -15,6 +16,8 @@ from storage.io.disk_guard import effective_reserve
 from txn.transaction import NEVER_MS, Transaction
 from wire.admin import inspection
 from wire.admin.cluster import Node, Range
+
+log = logging.getLogger("sealog")
 
 CHECK_INTERVAL_MS: Final = 2_000
 CHECK_COST_FACTOR: Final = 200
@@ -44,19 +47,15 @@ class _Totals(NamedTuple):
 
 
 class Monitor:
-    """Watches one node.
-
-    `disk_space` and `connections` describe the process around the node. `sealog serve` sets them; a simulated node
-    keeps the defaults.
-    """
+    """Watches one node. A simulated node does not call `start`."""
 
     def __init__(self, probe: Probe, scheduler: Scheduler, config: Callable[[], BrokerConfig]) -> None:
         self.probe = probe
         self.node_id = config().node_id
         self.started_ms = scheduler.now_ms()
         self.problems = Problems(self.node_id)
-        self.disk_space: Callable[[], DiskSpace] = DiskSpace
-        self.connections: Callable[[], int] = int
+        self._space: Callable[[], tuple[int, int]] = DiskSpace
+        self._connections: Callable[[], int] = int
         self._scheduler = scheduler
         self._config = config
         self._history: deque[inspection.Throughput] = deque(maxlen=HISTORY_SAMPLES)
@@ -65,8 +64,9 @@ class Monitor:
         self._stopping = False
         self._checked_ms: int | None = None
 
-    def start(self) -> None:
-        """Check for problems and sample throughput periodically, until `stop`."""
+    def start(self, space: Callable[[], tuple[int, int]], connections: Callable[[], int]) -> None:
+        """Check for problems and sample throughput periodically, until `stop`. `space` is `Disk.space`."""
+        self._space, self._connections = space, connections
         self._timer = self._scheduler.call_later(0, self._tick)
 
     def stop(self) -> None:
@@ -114,6 +114,13 @@ class Monitor:
         """Run `check` unless the last one is recent enough. For callers that anyone can trigger."""
         if self._checked_ms is None or self._scheduler.monotonic_ms() - self._checked_ms > max_age_ms:
             self.check()
+
+    def disk_space(self) -> DiskSpace:
+        try:
+            return DiskSpace(*self._space())
+        except OSError as error:
+            log.debug("cannot read the free space of the data directory: %s", error)
+            return DiskSpace()
 
     def _disk_findings(self) -> Iterator[Finding]:
         total, free = self.disk_space()
@@ -196,7 +203,7 @@ class Monitor:
             ready=self.ready,
             now_ms=self._scheduler.now_ms(),
             started_ms=self.started_ms,
-            connections=self.connections(),
+            connections=self._connections(),
             disk_total_bytes=space.total_bytes,
             disk_free_bytes=space.free_bytes,
             topics=len(sizes),

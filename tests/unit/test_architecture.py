@@ -22,7 +22,6 @@ EDGE = {
     "storage/cleanup/compaction_worker.py",
     "storage/io/histogram.py",
     "storage/io/kernel_flush.py",
-    "broker/app/observability.py",
     "storage/io/real_disk.py",
     "storage/io/real_file.py",
     "storage/io/threads.py",
