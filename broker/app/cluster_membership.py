@@ -15,6 +15,7 @@ from broker.metadata.fatal import Fatal
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
 from broker.replicas.integrity.rebuild import RebuildDriver
+from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, Address, Links, PeerDirectory
@@ -44,17 +45,12 @@ class LocalNode(Protocol):
     rpc: RpcEndpoint
     metadata: MetadataGroup
     rebuilds: RebuildDriver
+    replica_manager: ReplicaManager
     topics: RangeTopics
     view: RangesView
 
     @property
     def broker(self) -> Broker: ...
-
-    @property
-    def is_disk_full(self) -> bool: ...
-
-    @property
-    def has_started(self) -> bool: ...
 
 
 class ClusterMembership:
@@ -325,9 +321,9 @@ class ClusterMembership:
             broker.port,
             broker.rack,
             self._leads_metadata(),
-            node.has_started and not self.is_stopping,
+            node.replica_manager.has_started and not self.is_stopping,
             dict(broker.other_listeners),
-            node.is_disk_full,
+            node.replica_manager.disk_guard.is_full,
             generations=self.generations.report(),
             leaders_digest=self._leaders_digest,
             deletion_lsn=node.topics.deletion_lsn,

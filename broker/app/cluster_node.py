@@ -629,10 +629,6 @@ class ClusterNode:
         return Broker(self.node_id, *self.advertised, self._config.broker_rack or None, self.other_listeners)
 
     @property
-    def is_disk_full(self) -> bool:
-        return self.replica_manager.disk_guard.is_full
-
-    @property
     def has_started(self) -> bool:
         """Whether this node has caught up with the metadata and has opened the replicas that it then had."""
         return self.replica_manager.has_started

@@ -91,7 +91,9 @@ class Monitor:
     @property
     def phase(self) -> inspection.Phase:
         """Whether the node is starting, serving or stopping."""
-        return "stopping" if self._stopping else self.probe.phase()
+        if self._stopping:
+            return "stopping"
+        return "serving" if self.probe.replicas.has_started else "starting"
 
     @property
     def ready(self) -> bool:
@@ -132,12 +134,12 @@ class Monitor:
             yield Finding(kind, f"node {self.node_id}", message)
 
     def _cluster_findings(self) -> Iterator[Finding]:
-        if self.probe.controller() < 0:
+        if self.probe.view.controller() < 0:
             message = (
                 f"node {self.node_id} knows no controller; a majority of the nodes must be up and connected"
             )
             yield Finding(Kind.NO_CONTROLLER, f"node {self.node_id}", message)
-        down = self.probe.down_nodes()
+        down = self.probe.view.down_nodes()
         nodes = self.probe.nodes() if down else ()
         for node_id in sorted(down):
             message = f"node {node_id} is unreachable"
@@ -198,7 +200,7 @@ class Monitor:
         return inspection.NodeStatus(
             node_id=self.node_id,
             cluster_id=probe.cluster_id(),
-            controller=probe.controller(),
+            controller=probe.view.controller(),
             phase=self.phase,
             ready=self.ready,
             now_ms=self._scheduler.now_ms(),

@@ -5,7 +5,7 @@ This is the only place where monitoring touches the engine's internals.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -21,7 +21,7 @@ from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
-from broker.tiering.service import Tiering, TieringStats
+from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.stats import TransactionStats
@@ -29,13 +29,11 @@ from txn.participant.partition import Partition
 from txn.transaction import State, Transaction
 from wire.admin.cluster import Node as Member
 from wire.admin.cluster import Range
-from wire.admin.inspection import Phase
 
 
 class ProbedClusterNode(Protocol):
     """The parts of a `ClusterNode` that monitoring reads."""
 
-    node_id: int
     topics: RangeTopics
     metadata: MetadataGroup
     replica_manager: ReplicaManager
@@ -47,9 +45,6 @@ class ProbedClusterNode(Protocol):
 
     def cluster_id(self) -> str: ...
 
-    @property
-    def has_started(self) -> bool: ...
-
 
 class Probe:
     """Reads a node's state. No method blocks, and each works in every phase."""
@@ -59,37 +54,28 @@ class Probe:
         self.elections = {"metadata": 0, "range": 0}
         """How often this node became a leader, by kind of Raft group."""
         self.cluster_id = member.cluster_id
+        self.view = member.view
+        self.replicas = member.replica_manager
+        self.tiering = member.tiering
         self._member = member
         self._scheduler = scheduler
 
-    def controller(self) -> int:
-        """The controller's node id, or -1."""
-        return self._member.view.controller()
-
     def nodes(self) -> Sequence[Member]:
-        return describe_nodes(
-            self._member.view, NodeRegistry(self._member.metadata.view, self._scheduler.now_ms)
-        )
-
-    def down_nodes(self) -> Collection[int]:
-        return self._member.view.down_nodes()
+        return describe_nodes(self.view, NodeRegistry(self._member.metadata.view, self._scheduler.now_ms))
 
     def node_at(self, address: str) -> int | None:
         """The id of the node that clients reach at HOST:PORT."""
-        for one in self._member.view.brokers():
+        for one in self.view.brokers():
             if address in (join_address(one.host, one.port), f"{one.host}:{one.port}"):
                 return one.id
         return next((one.id for one in self.nodes() if one.address == address), None)
 
     def ranges(self) -> Sequence[Range]:
-        return [describe_range(one) for one in self._member.view.ranges()]
+        return [describe_range(one) for one in self.view.ranges()]
 
     def topics(self) -> Iterator[tuple[str, Sequence[Partition]]]:
         """Every topic's name and partitions, including partitions without a replica here."""
         return ((topic.name, topic.partitions) for topic in self._member.topics)
-
-    def leads(self, partition: Partition) -> bool:
-        return self._member.view.leads(partition)
 
     def open_transactions(self) -> Iterator[Transaction]:
         """The undecided transactions that this node coordinates."""
@@ -111,23 +97,17 @@ class Probe:
                 for (topic, index), committed in shard.offsets.all_committed(group):
                     yield group, topic, index, committed.offset
 
-    def phase(self) -> Phase:
-        return "serving" if self._member.has_started else "starting"
-
-    def tiering_stats(self) -> TieringStats:
-        return self._member.tiering.stats()
-
     def ranges_at_risk(self) -> Sequence[Range]:
         """Those of `ranges` that may be leaderless or under-replicated. Cheap while the cluster is healthy."""
-        view = self._member.view
+        view = self.view
         if view.down_nodes():
             return self.ranges()
         return [describe_range(one) for one in (*view.metadata_status(), *view.summaries.degraded())]
 
     def faults(self) -> Iterator[Finding]:
         """The problems that only the engine can see, such as a failed log."""
-        node = f"node {self._member.node_id}"
-        if self._member.replica_manager.disk_guard.is_full:
+        node = f"node {self.view.node_id}"
+        if self.replicas.disk_guard.is_full:
             yield Finding(
                 Kind.DISK_FULL,
                 node,
@@ -135,9 +115,9 @@ class Probe:
             )
         for problem in self._member.cleanup.cleaner.problems:
             yield Finding(Kind.CLEANUP_FAILED, f"{node}: {problem}", f"on {node}, {problem}")
-        yield from self._member.tiering.findings()
+        yield from self.tiering.findings()
         yield from self._rebuilds(node)
-        for hosted in self._member.replica_manager.faulty():
+        for hosted in self.replicas.faulty():
             subject = f"{hosted.name} on {node}"
             if hosted.damage is not None:
                 is_only = len(hosted.record.holders) == 1
@@ -156,7 +136,7 @@ class Probe:
         rebuilds = self._member.rebuilds
         lost = rebuilds.without_source
         for group in sorted(lost):
-            record = self._member.replica_manager.record(group)
+            record = self.replicas.record(group)
             name = f"range {range_name(record.topic, record.first, record.last)}" if record else METADATA
             yield Finding(
                 Kind.REPLICA_LOST,

@@ -148,7 +148,7 @@ class Exporter:
             sent[label] += sum(one.bytes_out for one in partitions)
             size[label] += sum(one.size_bytes for one in partitions)
             gaps = ((one, one.high_watermark - one.last_stable_offset) for one in partitions)
-            unstable[label] += sum(gap for one, gap in gaps if gap and probe.leads(one))
+            unstable[label] += sum(gap for one, gap in gaps if gap and probe.view.leads(one))
         yield "topic_received_bytes_total", received
         yield "topic_received_records_total", records
         yield "topic_sent_bytes_total", sent
@@ -157,7 +157,7 @@ class Exporter:
 
     def _tiering(self, visibility: Visibility) -> Families:
         """Must follow `_topics`, which decides the topics that have a label."""
-        stats = self._context.monitor.probe.tiering_stats()
+        stats = self._context.monitor.probe.tiering.stats()
         for family, sizes in (
             ("remote_size_bytes", stats.remote_bytes),
             ("remote_backlog_bytes", stats.backlog_bytes),
