@@ -14,7 +14,6 @@ import contextlib
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from struct import Struct
 from typing import Final
 
@@ -60,17 +59,7 @@ class NoRaftLog(CorruptRaftLog):
 class _Part:
     """One log file. `positions` are the offsets of its frames, and the last frame ends at `end`."""
 
-    __slots__ = (
-        "allocated",
-        "durable_end",
-        "end",
-        "file",
-        "first",
-        "path",
-        "positions",
-        "previous_term",
-        "terms",
-    )
+    __slots__ = ("allocated", "end", "file", "first", "path", "positions", "previous_term", "terms")
 
     def __init__(self, path: str, file: File, first: int, previous_term: int) -> None:
         self.path = path
@@ -79,7 +68,7 @@ class _Part:
         self.previous_term = previous_term
         self.positions: list[int] = []
         self.terms: list[int] = []
-        self.end = self.durable_end = _HEAD.size
+        self.end = _HEAD.size
         self.allocated = 0
 
     @property
@@ -116,8 +105,8 @@ class FileLog:
         self._directory = directory
         self._part_bytes = part_bytes
         self._step_bytes = min(step_bytes, part_bytes)
-        self._written = 0
-        self._awaited = 0
+        self._writes = 0
+        """Counts the calls of `write`, including one that failed. The flusher counts those that succeeded."""
         self._parts: list[_Part] = []
         self._members: list[tuple[int, bytes]] = []
         """(index, payload) of the entries that change the group's members."""
@@ -199,6 +188,7 @@ class FileLog:
     # Writing.
 
     def write(self, truncate_from: int | None, entries: Sequence[Entry]) -> None:
+        self._writes += 1
         if truncate_from is not None:
             self._cut(truncate_from)
         buffers: list[Buffer] = []
@@ -210,7 +200,6 @@ class FileLog:
                 buffers = []
                 # Only the last file may be torn.
                 part.file.flush()
-                part.durable_end = part.end
                 part = self._begin(entry.index, part.terms[-1])
                 start = end = part.end
             checked = _CHECKED.pack(entry.term, entry.index, entry.kind)
@@ -224,7 +213,7 @@ class FileLog:
             self._note(entry)
             end += _FRAME.size + len(entry.payload)
         self._put(part, buffers, start, end)
-        self._flusher.wrote(self._written)
+        self._flusher.wrote(self._writes)
         self._flusher.linger()
 
     def _note(self, entry: Entry) -> None:
@@ -242,7 +231,6 @@ class FileLog:
         if buffers:
             part.file.pwritev(buffers, start)
         part.end = end
-        self._written += end - start
 
     def _cut(self, index: int) -> None:
         self._mark.lower(index - 1)
@@ -254,11 +242,9 @@ class FileLog:
         if keep < len(part.positions):
             part.end = part.positions[keep]
             del part.positions[keep:], part.terms[keep:]
-        part.durable_end = min(part.durable_end, part.end)
         part.file.truncate(part.end)
         part.allocated = part.end
         part.file.flush()
-        self._written += 1
 
     def _drop(self, part: _Part) -> None:
         """Delete one file durably before the next, so that a power cut leaves no gap."""
@@ -284,47 +270,31 @@ class FileLog:
     # Flushing.
 
     def when_all_durable(self, callback: Callable[[Exception | None], None]) -> None:
-        self._flusher.when_durable(self._written, callback)
+        self._flusher.when_durable(self._flusher.written_lsn, callback)
 
     def flush(self) -> None:
         """Flush synchronously, for offline tools."""
-        for part in self._parts:
-            part.file.flush()
+        self._parts[-1].file.flush()
 
     def start_round(self) -> None:
-        marks = [(part, part.end) for part in self._parts if part.durable_end < part.end]
-        self._awaited = len(marks)
-        if not marks:
-            self._scheduler.call_soon(self._round_done)
-        for part, end in marks:
-            self._disk.start_flush(part.file, partial(self._flushed, part, end))
+        self._disk.start_flush(self._parts[-1].file, self._flushed)
 
-    def _flushed(self, part: _Part, end: int, error: OSError | None) -> None:
-        if self._awaited <= 0:
-            return
+    def _flushed(self, error: OSError | None) -> None:
         if error is not None:
-            self._awaited = 0
-            notify_all_callbacks(self._scheduler, self._flusher.stop(error), error)
-            return
-        part.durable_end = max(part.durable_end, min(end, part.end))
-        self._awaited -= 1
-        if not self._awaited:
-            self._round_done()
+            callbacks = self._flusher.stop(error)
+        else:
+            callbacks = self._flusher.round_done()
+            self.record_watermark()
+            self._flusher.proceed()
+        notify_all_callbacks(self._scheduler, callbacks, error)
 
     def record_watermark(self, *, flush: bool = False) -> None:
         """Record that the log is durable, if all of it is. With `flush`, block and raise OSError."""
-        last = self._parts[-1]
-        if last.durable_end == last.end and not self._awaited:
+        if self._flusher.durable_lsn == self._writes:
             if flush:
-                self._mark.store(last.last)
+                self._mark.store(self.last_index)
             else:
-                self._mark.durable(last.last, self._scheduler.monotonic_ms())
-
-    def _round_done(self) -> None:
-        self.record_watermark()
-        callbacks = self._flusher.round_done()
-        self._flusher.proceed()
-        notify_all_callbacks(self._scheduler, callbacks, None)
+                self._mark.durable(self.last_index, self._scheduler.monotonic_ms())
 
     # Trimming and restarting.
 
@@ -380,7 +350,6 @@ class FileLog:
                 file.truncate(part.end)
                 size = part.end
             file.flush()
-        part.durable_end = part.end
         part.allocated = max(size, part.end)
         self._parts.append(part)
 

@@ -574,10 +574,12 @@ class SimDisk:
         inode = file.inode
         assert not inode.flushing, f"two flushes of {file.path} at once"
         inode.flushing = True
-        covered = len(inode.pending)
+        last = inode.pending[-1] if inode.pending else None
 
         def finish() -> None:
             inode.flushing = False
+            # A blocking flush may have settled these changes meanwhile. Later ones are not covered.
+            covered = next((count for count, one in enumerate(inode.pending, 1) if one is last), 0)
             self._settle(file.path, inode, covered)
 
         self._start("flush", file.path, finish, done)

@@ -216,3 +216,26 @@ def test_a_flush_completes_when_the_watermark_cannot_be_written():
     rig.flush()
     rig.power_cut(0, keep="none")
     assert rig.all() == [entry(1, 1)]
+
+
+def test_a_flush_from_before_a_truncation_does_not_cover_the_entries_after_it():
+    rig = Rig()
+    rig.log.write(None, [entry(1, 1), entry(1, 2), entry(1, 3)])
+    rig.log.when_all_durable(lambda error: None)
+    rig.log.write(2, [entry(2, 2)])
+    rig.flush()
+    rig.power_cut(0, keep="none")
+    assert rig.all() == [entry(1, 1), entry(2, 2)]
+
+
+def test_the_durable_watermark_does_not_cover_a_failed_write():
+    rig = Rig()
+    rig.scheduler.advance(2000)
+    rig.log.write(None, [entry(1, 1)])
+    rig.log.when_all_durable(lambda error: None)
+    rig.disk.fail("write", ".raft")
+    with pytest.raises(OSError, match=r"\.raft"):
+        rig.log.write(None, [entry(1, 2)])
+    rig.flush()
+    rig.power_cut(0, keep="all")
+    assert rig.all() == [entry(1, 1)]
