@@ -9,6 +9,8 @@ from crc32c import crc32c
 
 from storage.io.disk import Disk, File, FlushDone
 
+_REWRITE_BYTES = 1 << 20
+
 
 def with_crc(body: bytes) -> bytes:
     """Prefix `body` with its CRC32C, big-endian."""
@@ -28,6 +30,13 @@ def read_file(disk: Disk, path: str) -> bytes | None:
         return None
     with closing(file):
         return file.pread(file.size(), 0)
+
+
+def rewrite(file: File, start: int, end: int) -> None:
+    """Write a byte range again and flush it. After a failed flush, the kernel takes unwritten pages for clean."""
+    for at in range(start, end, _REWRITE_BYTES):
+        file.pwritev((file.pread(min(_REWRITE_BYTES, end - at), at),), at)
+    file.flush()
 
 
 def create_anew(disk: Disk, path: str) -> File:

@@ -28,6 +28,7 @@ from raftish.core.entries import HardState
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.flusher import GroupFlusher, notify_all_callbacks
+from storage.io.small_files import rewrite
 
 SECTOR_BYTES: Final = 4096
 SLOT_BYTES: Final = 2 * SECTOR_BYTES
@@ -109,7 +110,7 @@ class HardStateTable:
             self._read(path, number * SLOT_BYTES)
         self._end = count * SLOT_BYTES
         if not readonly:
-            self._file.flush()
+            rewrite(self._file, 0, self._file.size())
         self._lsn = 0
         self._flusher = GroupFlusher(scheduler, self, 0)
 

@@ -28,6 +28,7 @@ from raftish.core.membership import Membership
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, File
 from storage.io.flusher import GroupFlusher, notify_all_callbacks
+from storage.io.small_files import rewrite
 from storage.io.zeros import used_bytes
 
 _HEAD: Final = Struct(">QQI")
@@ -128,6 +129,13 @@ class FileLog:
             raise CorruptRaftLog(
                 f"{self._parts[-1].path}: its entries {self.last_index + 1} to {self._mark.index} are damaged or gone"
             )
+        last = self._parts[-1]
+        if readonly:
+            self.torn = (last.path, last.end) if _has_more(last.file, last.end) else None
+        else:
+            last.file.truncate(last.end)
+            last.allocated = last.end
+            rewrite(last.file, last.end_of(max(self._mark.index, last.first - 1)), last.end)
 
     # Reading: `LogView`.
 
@@ -343,14 +351,7 @@ class FileLog:
         self._scan(part, size)
         if not is_last and part.end + _FRAME.size <= size and any(file.pread(_FRAME.size, part.end)):
             raise CorruptRaftLog(f"{path}: damaged at {part.end}")
-        if self._readonly:
-            self.torn = (path, part.end) if is_last and _has_more(file, part.end, size) else None
-        else:
-            if is_last:
-                file.truncate(part.end)
-                size = part.end
-            file.flush()
-        part.allocated = max(size, part.end)
+        part.allocated = size
         self._parts.append(part)
 
     def _scan(self, part: _Part, size: int) -> None:
@@ -378,6 +379,6 @@ class FileLog:
             part.end = base + end
 
 
-def _has_more(file: File, position: int, size: int) -> bool:
+def _has_more(file: File, position: int) -> bool:
     """Return whether the file has any non-zero byte from `position` on."""
-    return any(used_bytes(file.pread(_READ_BYTES, at)) for at in range(position, size, _READ_BYTES))
+    return any(used_bytes(file.pread(_READ_BYTES, at)) for at in range(position, file.size(), _READ_BYTES))

@@ -143,3 +143,15 @@ def test_power_cuts_during_slot_creation_leave_a_valid_file():
             HardStateTable(disk, disk.scheduler, PATH, readonly=True)
             assert disk.content(PATH) == before
         opened(disk)
+
+
+def test_a_vote_whose_flush_failed_is_durable_after_the_next_start():
+    disk = SimDisk(SimScheduler(), flush_delay_ms=1.0)
+    table = opened(disk)
+    table.add(16, 0)
+    durable(disk, table)
+    disk.fail("flush", PATH)
+    table.write(16, HardState(5, 1))
+    disk.scheduler.advance(10)
+    assert opened(disk).state(16) == HardState(5, 1)
+    assert opened(disk.crash(0, keep="none")).state(16) == HardState(5, 1)

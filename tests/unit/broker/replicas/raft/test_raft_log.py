@@ -148,8 +148,10 @@ def damaged(rig, name, position, data):
     rig.flush()
     rig.log.close()
     rig.disk.overwrite(f"log/{name}", position, data)
+    content = rig.disk.content(f"log/{name}")
     with pytest.raises(CorruptRaftLog, match=r"damaged|gone"):
         rig.open()
+    assert rig.disk.content(f"log/{name}") == content, "the entries after the damage may be the only copy"
 
 
 def files(rig):
@@ -239,3 +241,18 @@ def test_the_durable_watermark_does_not_cover_a_failed_write():
     rig.flush()
     rig.power_cut(0, keep="all")
     assert rig.all() == [entry(1, 1)]
+
+
+def test_entries_whose_flush_failed_are_durable_after_the_next_start():
+    rig = Rig()
+    rig.log.write(None, [entry(1, 1)])
+    rig.disk.fail("flush", ".raft")
+    told = []
+    rig.log.when_all_durable(told.append)
+    rig.scheduler.run_until(lambda: bool(told))
+    assert isinstance(told[0], OSError)
+    rig.log = rig.open()
+    rig.log.write(None, [entry(1, 2)])
+    rig.flush()
+    rig.power_cut(0, keep="none")
+    assert rig.all() == [entry(1, 1), entry(1, 2)]
