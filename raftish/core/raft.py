@@ -350,6 +350,9 @@ class Raft:
         """
         self._advance_clock(now_ms)
         self.following.installed(known_members)
+        if self.log.last_term > self.term:
+            # The source has followed a later leader since, so the known leader may lack these entries.
+            self._become_follower(self.log.last_term, None)
 
     def snapshot_failed(self, now_ms: float) -> None:
         self._advance_clock(now_ms)

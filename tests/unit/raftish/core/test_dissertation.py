@@ -521,3 +521,14 @@ def test_node_does_not_campaign_while_fetching_a_snapshot():
     rig.raft.snapshot_failed(rig.now)
     rig.wait(200)
     assert rig.raft.role is Role.PRE_CANDIDATE
+
+
+def test_snapshot_of_a_later_term_is_not_acknowledged_to_the_leader_of_an_earlier_one():
+    """The source of the snapshot followed a new leader during the transfer."""
+    rig = Rig(terms=(1, 1), term=1)
+    snapshot(rig)
+    rig.disk.install(rig.restores[0])
+    rig.disk.entries = list(entries(1, 3, first=6))
+    rig.raft.snapshot_installed(rig.now)
+    assert rig.take() + rig.flush() == []
+    assert (rig.raft.term, rig.raft.leader) == (3, None)
