@@ -121,12 +121,10 @@ class Memberships:
         self._known.append((index, membership))
         self.current = membership
 
-    def truncate(self, first: int) -> bool:
-        """Drop the configurations from index `first` on. Returns whether the current one changed."""
-        count = len(self._known)
-        self._known = [known for known in self._known if known[0] < first]
+    def truncate(self, first: int) -> None:
+        """Drop the configurations from index `first` on. The oldest is committed, even if the log ends before it."""
+        self._known[1:] = [known for known in self._known[1:] if known[0] < first]
         self.current = self._known[-1][1]
-        return len(self._known) != count
 
     def forget_before(self, commit: int) -> None:
         while len(self._known) > 1 and self._known[1][0] <= commit:

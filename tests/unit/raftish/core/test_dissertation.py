@@ -532,3 +532,12 @@ def test_snapshot_of_a_later_term_is_not_acknowledged_to_the_leader_of_an_earlie
     rig.raft.snapshot_installed(rig.now)
     assert rig.take() + rig.flush() == []
     assert (rig.raft.term, rig.raft.leader) == (3, None)
+
+
+def test_log_behind_the_snapshot_can_be_truncated():
+    """A crash between storing a snapshot and replacing the log leaves a configuration beyond the log's end."""
+    rig = Rig(terms=(1, 1), term=1)
+    rig.raft.memberships = members.Memberships([(9, rig.members)])
+    rig.append(2, 2, 1, 1, *entries(2, first=2))
+    assert only(rig.flush(), AppendResponse).index == 2
+    assert rig.raft.membership == rig.members
