@@ -463,8 +463,9 @@ class Raft:
         """Whether this node may be elected."""
         if self.outbox.hard_state.rebuilding or not (self.may_lead_alone or self._other_voters()):
             return False
-        is_voter = self.may_campaign and self.node_id in self.membership.voters
-        return is_voter and self.following.restoring is None and not self._abstains()
+        # Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2).
+        is_voter = self.node_id in self.membership.voters | self.memberships.committed(self.commit).voters
+        return self.may_campaign and is_voter and self.following.restoring is None and not self._abstains()
 
     def _must_wake_voters(self) -> bool:
         """A former leader that may not campaign must still tell its quiescent followers that they have no leader."""

@@ -541,3 +541,15 @@ def test_log_behind_the_snapshot_can_be_truncated():
     rig.append(2, 2, 1, 1, *entries(2, first=2))
     assert only(rig.flush(), AppendResponse).index == 2
     assert rig.raft.membership == rig.members
+
+
+def test_demoted_voter_campaigns_until_its_demotion_is_committed():
+    """Without leader 2, nodes 3 and 4 need this node's vote, which their shorter logs cannot get."""
+    rig = Rig(voters=(1, 2, 3, 4), terms=(1,))
+    demoted = Membership(frozenset({2, 3, 4}), frozenset({1}))
+    rig.append(2, 1, 1, 1, Entry(1, 2, Kind.MEMBERSHIP, members.encode(demoted)), commit=1)
+    rig.flush()
+    rig.elect(answer=False)
+    rig.acknowledge(3)
+    assert only(rig.acknowledge(4), TimeoutNow)
+    assert rig.wait(500) == []
