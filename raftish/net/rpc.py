@@ -27,6 +27,8 @@ Respond = Callable[[R | None], None]
 
 REPORT_INTERVAL_MS: Final = 10_000
 """Rejected messages are reported at most once per peer in this interval."""
+IN_PROGRESS_MS: Final = 10_000
+"""A handler that has not responded by then may have ended with its Raft term, so a retry runs it again."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +96,8 @@ class RpcEndpoint:
         self._report = report
         self._call_ids = count(first_call_id)
         self._calls: dict[int, _Call] = {}
-        self._in_progress: set[tuple[int, int]] = set()
-        """(peer, call id) of the requests whose handlers have not responded yet."""
+        self._in_progress: dict[tuple[int, int], int] = {}
+        """By (peer, call id): until when retries are ignored, because the handler has not responded yet."""
         self._reported_ms: dict[int, int] = {}
 
     # Handlers.
@@ -107,7 +109,7 @@ class RpcEndpoint:
     def serve(self, request_type: type[Q], handler: Callable[[int, Q, Respond[Any]], object]) -> None:
         """Register `handler(peer, request, respond)` for a request.
 
-        Retries of a request are ignored until its handler has called `respond`.
+        Retries of a request are ignored until its handler has called `respond`, for at most `IN_PROGRESS_MS`.
         """
         self._register(request_type, Kind.REQUEST, handler)
 
@@ -245,12 +247,13 @@ class RpcEndpoint:
 
     def _on_request(self, peer: int, call_id: int, request: PeerMessage) -> None:
         handler = self.handlers.get(type(request))
-        if handler is not None and (peer, call_id) not in self._in_progress:
-            self._in_progress.add((peer, call_id))
+        now_ms = self._scheduler.monotonic_ms()
+        if handler is not None and now_ms >= self._in_progress.get((peer, call_id), now_ms):
+            self._in_progress[peer, call_id] = now_ms + IN_PROGRESS_MS
             handler(peer, request, partial(self._respond, peer, call_id))
 
     def _respond(self, peer: int, call_id: int, response: PeerMessage | None) -> None:
-        self._in_progress.discard((peer, call_id))
+        self._in_progress.pop((peer, call_id), None)
         if response is None:
             return
         if peer == self.node_id:

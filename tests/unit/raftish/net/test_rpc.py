@@ -202,3 +202,17 @@ def test_mistakes_in_the_tables_are_found_at_startup():
     endpoint.on(Hello, print)
     with pytest.raises(ValueError, match="already has a handler"):
         endpoint.on(Hello, print)
+
+
+def test_a_handler_that_never_responds_does_not_block_its_call_for_ever():
+    nodes, served = Nodes(), []
+
+    def serve(peer, request, respond):
+        served.append(peer)
+        if len(served) > 1:  # The first one is dropped with the Raft term in which it began.
+            respond(Count(1))
+
+    nodes.two.serve(CountRequest, serve)
+    response = nodes.one.call(2, CountRequest())
+    nodes.scheduler.advance(60_000)
+    assert response.result() == Count(1)
