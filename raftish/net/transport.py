@@ -302,7 +302,11 @@ class Transport:
                 # An OSError here comes from an earlier send to a closed port.
                 self.report(f"datagram: {error}")
                 continue
-            self.receiver.received_beats(peer, incarnation, beats)
+            try:
+                self.receiver.received_beats(peer, incarnation, beats)
+            except Exception as error:  # noqa: BLE001 - ending this task would silently make the node deaf
+                context = {"message": f"cannot process a heartbeat of node {peer}", "exception": error}
+                asyncio.get_running_loop().call_exception_handler(context)
 
     def _open_datagram(self, data: bytes) -> tuple[int, int, list[Beat]]:
         source = claimed_source(data)

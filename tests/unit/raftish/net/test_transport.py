@@ -414,3 +414,21 @@ def test_a_flood_from_one_address_displaces_only_its_own_handshakes():
     for name in ("peer-1", "flood-1", "flood-2", "flood-3", "flood-4"):
         pending.add(name, name.partition("-")[0], lambda name=name: closed.append(name))
     assert closed == ["flood-1", "flood-2"]
+
+
+def test_an_error_in_the_receiver_is_reported_and_later_heartbeats_arrive(run):
+    async def go():
+        one, two = Node(1), Node(2)
+        errors = []
+        asyncio.get_running_loop().set_exception_handler(
+            lambda _, context: errors.append(context["exception"])
+        )
+        async with nodes(one, two):
+            await until(lambda: one.transport.connected(2) and 1 in two.transport._gates)
+            with patch.object(two.heard, "received_beats", side_effect=[AssertionError(), None]) as received:
+                one.transport.send_beats(2, 7, [])
+                one.transport.send_beats(2, 7, [])
+                await until(lambda: received.call_count == 2, timeout_s=5)
+        assert [type(error) for error in errors] == [AssertionError]
+
+    run(go())
