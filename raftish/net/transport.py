@@ -74,6 +74,8 @@ class TransportLimits:
     max_pending_connections: int = 128
     """The limit of incoming streams in the TLS handshake, and again of those in the handshake that follows it."""
     handshake_ms: float = 5000
+    stalled_ms: int = 10_000
+    """A stream is replaced when the peer has accepted no data for this long."""
     first_backoff_ms: float = 50
     max_backoff_ms: float = 2000
 
@@ -333,6 +335,19 @@ class Transport:
                     self.report(f"datagram: {error}")
 
 
+def _close_when_stalled(transport: asyncio.BaseTransport, limit_ms: int) -> None:
+    """Make the kernel give up a stream whose peer has gone without closing it.
+
+    Otherwise TCP retransmits for a quarter of an hour, at intervals of up to two minutes. A stream would stay silent
+    that long after a partition, while heartbeats arrive and prevent an election. An incoming one would never close.
+    """
+    with contextlib.suppress(OSError):  # The stream has been closed already.
+        connection = transport.get_extra_info("socket")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
+
+
 class _Stream(asyncio.Protocol):
     def __init__(self, owner: Transport) -> None:
         self.owner = owner
@@ -342,6 +357,7 @@ class _Stream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports are not subclasses of asyncio's.
         self._transport = cast(asyncio.Transport, transport)
+        _close_when_stalled(transport, self.owner.limits.stalled_ms)
 
     @property
     def queued_bytes(self) -> int:

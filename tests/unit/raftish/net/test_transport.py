@@ -432,3 +432,29 @@ def test_an_error_in_the_receiver_is_reported_and_later_heartbeats_arrive(run):
         assert [type(error) for error in errors] == [AssertionError]
 
     run(go())
+
+
+@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="only Linux has this socket option")
+def test_a_stream_that_makes_no_progress_is_replaced(run):
+    """Stands in for a partition or a peer that lost power, neither of which closes the stream."""
+
+    async def go():
+        one = Node(1, limits=TransportLimits(stalled_ms=300, first_backoff_ms=5))
+        streams = []
+
+        async def accept(reader, writer):
+            streams.append(writer)
+            writer.write(Acceptor(SECRET, 2, b"n" * 32).challenge(await reader.readexactly(HELLO_BYTES)))
+
+        address = ("127.0.0.1", free_port())
+        server = await asyncio.start_server(accept, *address, limit=1024)
+        async with nodes(one):
+            one.transport.set_peers({2: address})
+            await until(lambda: one.transport.connected(2))
+            one.transport.send(2, [(1, append(1, 2, 20 << 20))])
+            await until(lambda: len(streams) == 2, timeout_s=5)
+        for writer in streams:
+            writer.close()
+        server.close()
+
+    run(go())
