@@ -32,7 +32,6 @@ from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import Group, GroupFailed
-from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
 from txn import keys
@@ -164,7 +163,6 @@ class MemberChanges:
         self._group = group
         self._peer_directory = peers.directory
         self._registry = registry
-        self._is_changing = False
         Periodic(scheduler, RECONCILE_MS, self.reconcile)
 
     def reconcile(self) -> None:
@@ -195,7 +193,7 @@ class MemberChanges:
         records, membership = self._registry.all(), raft.membership
         live_nodes = self._live_nodes()
         self._contact_non_members(records, membership, live_nodes)
-        if self._is_changing or raft.memberships.index > raft.commit:
+        if raft.memberships.index > raft.commit:
             return
         step = next_step(records, membership, self._rpc.node_id, live_nodes, self._is_empty, self._holds)
         if step is not None:
@@ -256,15 +254,15 @@ class MemberChanges:
         match step.action:
             case Action.ADD:
                 log.warning("adding node %d as a learner", node)
-                self._change(Change(Step.ADD_LEARNER, node))
+                self._group.change_members(Change(Step.ADD_LEARNER, node))
             case Action.PROMOTE:
-                self._change(Change(Step.PROMOTE, node))
+                self._group.change_members(Change(Step.PROMOTE, node))
                 log.warning("node %d has caught up and becomes a voter", node)
             case Action.DEMOTE:
-                self._change(Change(Step.DEMOTE, node))
+                self._group.change_members(Change(Step.DEMOTE, node))
                 log.warning("node %d is dead and does not vote on the metadata until it returns", node)
             case Action.REMOVE:
-                self._change(Change(Step.REMOVE, node))
+                self._group.change_members(Change(Step.REMOVE, node))
                 log.warning("node %d is removed", node)
             case Action.TRANSFER_LEADERSHIP:
                 self._transfer_leadership(records)
@@ -274,16 +272,6 @@ class MemberChanges:
                 self._registry.change(node, "remove")
             case Action.EMPTIED:
                 self._registry.change(node, "emptied")
-
-    def _change(self, change: Change) -> None:
-        done: Done = self._changed
-        self._group.change_members(change, done)
-        self._is_changing = True
-
-    def _changed(self, error: Exception | None) -> None:
-        self._is_changing = False
-        if error is not None:
-            log.info("the membership change was not committed: %r", error)
 
     def _transfer_leadership(self, records: Mapping[int, NodeRecord]) -> None:
         """Transfer the metadata leadership to the live, staying voter with the longest log."""

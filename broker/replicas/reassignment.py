@@ -164,7 +164,7 @@ class ReplicaReassigner:
             return False
         after = voters | {change.node} if change.step is Step.PROMOTE else voters - {change.node}
         if change.step is Step.ADD_LEARNER or has_majority(after, self._live_nodes()):
-            group.change_members(change, lambda error: None)
+            group.change_members(change)
             log.info("range group %d: %s node %d", hosted.number, change.step.value, change.node)
         return False
 

@@ -3,38 +3,29 @@
 Invariants:
 
 - `Raft.persisted` is called in order, and only when both the hard state and the entries of an output are durable.
-- The outcome of a proposal is reported exactly once.
+- The outcome of a barrier is reported exactly once.
 - A failed read, write or flush is final for this replica. The node's other groups are not affected.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from raftish.core.entries import PAYLOAD, Entry, HardState
-from raftish.core.membership import Change, Membership
+from raftish.core.entries import HardState
+from raftish.core.membership import Change
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.core.rebuild import Bounds
 from raftish.host.held_outputs import HeldOutputs, PendingWrite
-from raftish.host.interfaces import Done, GroupLog, HardStates, LogMachine, Machine
+from raftish.host.interfaces import Done, GroupLog, HardStates, Machine
 from raftish.tasks import Scheduler
 
 LINGER_MS = 100
 """The longest time that the flush of a proposal is deferred."""
 MAX_LINGERING_BYTES = 256 << 10
 """A flush is not deferred for more than this many bytes of proposals."""
-
-
-class Lost(Exception):
-    """The proposal will never be committed."""
-
-
-class InDoubt(Exception):
-    """The outcome of the proposal is unknown, because this node replaced its log with a snapshot."""
 
 
 class GroupFailed(Exception):
@@ -61,9 +52,7 @@ class GroupHost(Protocol):
 class Group:
     """This node's replica of one Raft group. Create it with `Host.add`."""
 
-    def __init__(
-        self, host: GroupHost, number: int, raft: Raft, log: GroupLog, machine: Machine | LogMachine
-    ) -> None:
+    def __init__(self, host: GroupHost, number: int, raft: Raft, log: GroupLog, machine: Machine) -> None:
         self.number = number
         self.raft = raft
         self.failure: Exception | None = None
@@ -72,17 +61,11 @@ class Group:
         self._host = host
         self._log = log
         self._machine = machine
-        self._committed: Callable[[Sequence[Entry]], None] | None = getattr(machine, "committed", None)
-        self._committed_to: Callable[[int], None] | None = getattr(machine, "committed_to", None)
         self._await_write: Callable[[Done], bool] | None = getattr(log, "await_write", None)
         self._finish_writes: Callable[[], None] | None = getattr(log, "finish_writes", None)
         self._held = HeldOutputs()
         self._is_stored_as_suspect = raft.outbox.hard_state.suspect
         self._applied = raft.commit
-        self._unapplied: deque[Entry] = deque()
-        """For a `Machine`: the newest written entries, so that applying them need not read the log."""
-        self._unapplied_bytes = 0
-        self._proposals: deque[tuple[Proposed, Done]] = deque()
         self._linger_is_timed = False
         self._hurry_at_ms: float | None = None
         """When the oldest proposal whose flush is deferred has waited long enough."""
@@ -95,7 +78,6 @@ class Group:
         self._has_own_write = False
         """Whether the log has entries from `propose_written` that no output has covered yet."""
         self._reported_leader: tuple[int | None, int] = (None, -1)
-        self._applying_bytes = raft.config.max_message_bytes
 
     # Application interface.
 
@@ -103,13 +85,10 @@ class Group:
     def leader(self) -> int | None:
         return self.raft.leader
 
-    def propose(self, payloads: Sequence[bytes], done: Done) -> Proposed:
-        """Append entries to the log, and ask for their flush.
+    def propose(self, payloads: Sequence[bytes]) -> Proposed:
+        """Append entries to the log, and ask for their flush. The machine learns of them if they are committed.
 
-        Args:
-            done: Gets None once all entries are committed and applied on this node; otherwise `Lost`, `InDoubt` or
-                `GroupFailed`. The outcome stays open while the group has no leader, so callers need their own
-                timeout.
+        A truncation on this node does not decide that: another node may have the entries and become the leader.
 
         Raises:
             NotLeader: This node is not the leader.
@@ -118,13 +97,12 @@ class Group:
         """
         self._check()
         proposed = self.raft.propose(payloads, self._host.now_ms(), flush=False)
-        self._proposals.append((proposed, done))
         self._host.wake(self)
         self.flush_now()
         return proposed
 
     def propose_written(self, payloads: Sequence[bytes], linger_ms: float) -> None:
-        """Like `propose`, for a `LogMachine` that writes these entries to its log itself, as soon as this returns.
+        """Like `propose`, for a machine that writes these entries to its log itself, as soon as this returns.
 
         That spares it from decoding what it has just encoded. If that write fails, the next `GroupLog.write` must
         raise OSError.
@@ -205,19 +183,18 @@ class Group:
         if leadership is not None and leadership.flush():
             self._host.wake(self)
 
-    def change_members(self, change: Change, done: Done) -> Proposed:
+    def change_members(self, change: Change) -> None:
         """Propose a membership change. Like `propose`, but may also raise `ChangeRefused`."""
         self._check()
         self.flush_now()
-        proposed = self.raft.change_members(change, self._host.now_ms())
-        self._proposals.append((proposed, done))
+        self.raft.change_members(change, self._host.now_ms())
         self._host.wake(self)
-        if self._committed_to is not None:
-            # The entry must be in the log before any that `propose_written` adds. `_write` reports a failure.
-            with contextlib.suppress(OSError):
-                self._log.write(None, self.raft.log.take_for_driver())
-            self._has_own_write = True
-        return proposed
+        self._has_own_write = True
+        try:
+            # The entry must be in the log before any that `propose_written` adds.
+            self._log.write(None, self.raft.log.take_for_driver())
+        except OSError as error:
+            self.fail(error)
 
     def barrier(self, done: Done, term: int) -> None:
         """Call `done(None)` once everything proposed so far is replicated and a majority has confirmed this leader.
@@ -320,12 +297,8 @@ class Group:
         self._unflushed_seq = output.seq
         if self._has_own_write or output.truncate_from is not None or output.entries:
             self._has_own_write = False
-            if output.truncate_from is not None:
-                self._fail_proposals(Lost, output.truncate_from)
             self._log.write(output.truncate_from, output.entries)
             self._log_is_dirty = True
-            if self._committed_to is None:
-                self._keep_unapplied(output)
             if self._await_write is not None and self._await_write(self._written):
                 self._held.append(PendingWrite())
         if output.hard_state is not None:
@@ -350,26 +323,6 @@ class Group:
         """Resume replication after `GroupLog.entries` has returned nothing."""
         if self.failure is None:
             self._host.wake(self)
-
-    def _keep_unapplied(self, output: Output) -> None:
-        if output.truncate_from is not None or self._unapplied_bytes > self._applying_bytes:
-            self._drop_unapplied()
-        self._unapplied += output.entries
-        self._unapplied_bytes += sum(map(len, map(PAYLOAD, output.entries)))
-
-    def _drop_unapplied(self) -> None:
-        self._unapplied.clear()
-        self._unapplied_bytes = 0
-
-    def _next_to_apply(self, commit: int) -> Sequence[Entry]:
-        """Return some entries after the last applied one, up to `commit`."""
-        kept, first = self._unapplied, self._applied + 1
-        if not kept or kept[0].index > first:
-            last = min(commit, kept[0].index - 1) if kept else commit
-            return self.raft.log.entries(first, last, self._applying_bytes)
-        entries = [kept.popleft() for _ in range(commit + 1 - first)]
-        self._unapplied_bytes -= sum(map(len, map(PAYLOAD, entries)))
-        return entries
 
     def _flush(self, *, hard_state: bool) -> None:
         """Flush all outputs that are written, and report them to the core in order."""
@@ -396,30 +349,11 @@ class Group:
             self._host.hard_states.when_all_durable(durable)
         self._unflushed_seq, self._log_is_dirty = 0, False
 
-    def _fail_proposals(self, error: type[Exception], first: int = 0) -> None:
-        while self._proposals and self._proposals[-1][0].last >= first:
-            _, done = self._proposals.pop()
-            self._host.scheduler.call_soon(done, error())
-
     # fault point: raft.apply-committed
     def _apply(self, commit: int) -> None:
-        if self._committed_to is not None:
-            if commit > self._applied:
-                self._applied = commit
-                self._committed_to(commit)
-                while self._proposals and self._proposals[0][0].last <= commit:
-                    proposed, done = self._proposals.popleft()
-                    done(None if self.raft.log.term_at(proposed.last) == proposed.term else Lost())
-            return
-        while self._applied < commit:
-            entries = self._next_to_apply(commit)
-            assert self._committed is not None
-            self._committed(entries)
-            self._applied = entries[-1].index
-            while self._proposals and self._proposals[0][0].last <= self._applied:
-                proposed, done = self._proposals.popleft()
-                kept = entries[proposed.last - entries[0].index].term == proposed.term
-                done(None if kept else Lost())
+        if commit > self._applied:
+            self._applied = commit
+            self._machine.committed_to(commit)
 
     def _restored(self, error: Exception | None) -> None:
         if self.failure is not None:
@@ -428,19 +362,12 @@ class Group:
         if error is not None:
             self.raft.snapshot_failed(now_ms)
         else:
-            self.raft.snapshot_installed(now_ms, self._members_of_log())
-            self._fail_proposals(InDoubt)
+            self.raft.snapshot_installed(now_ms, self._machine.known_members())
             self._applied = self.raft.commit
-            self._drop_unapplied()
         self._host.wake(self)
 
-    def _members_of_log(self) -> Iterable[tuple[int, Membership]] | None:
-        known: Callable[[], Iterable[tuple[int, Membership]]] | None
-        known = getattr(self._machine, "known_members", None) if self._committed_to is not None else None
-        return known() if known is not None else None
-
     def fail(self, error: Exception, *, wake_peers: bool = True) -> None:
-        """Stop taking part in the group, and fail all proposals and barriers. Only the first error is kept.
+        """Stop taking part in the group, and fail all barriers. Only the first error is kept.
 
         `wake_peers` is as for `Host.remove`.
         """
@@ -449,7 +376,6 @@ class Group:
         self.failure = error
         self.raft.is_alone = False
         self._host.replica_stopped(self, wake_peers=wake_peers)
-        self._fail_proposals(GroupFailed)
         if isinstance(error, OSError) or isinstance(error.__cause__, OSError):
             # After a failed write or flush, the kernel may drop pages that this node has reported as written.
             self._host.hard_states.write(self.number, self.raft.outbox.hard_state.marked_suspect())

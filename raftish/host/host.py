@@ -23,7 +23,7 @@ from raftish.core.messages import NO_ROUND, BarrierResponse, Heartbeat, Heartbea
 from raftish.core.raft import Raft
 from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
-from raftish.host.interfaces import GroupLog, HardStates, LogMachine, Machine, Network
+from raftish.host.interfaces import GroupLog, HardStates, Machine, Network
 from raftish.net.datagram import Beat
 from raftish.tasks import Scheduler, Timer
 
@@ -89,7 +89,7 @@ class Host:
         log: GroupLog,
         hard_state: HardState,
         known_members: Iterable[tuple[int, Membership]],
-        machine: Machine | LogMachine,
+        machine: Machine,
         *,
         commit: int = 0,
         is_new: bool = False,

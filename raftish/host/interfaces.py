@@ -17,7 +17,7 @@ Done = Callable[[Exception | None], None]
 class GroupLog(LogView, Protocol):
     """A group's log. Callbacks never run synchronously. `entries` raises OSError if a read fails or finds damage.
 
-    The log of a `LogMachine` can avoid waiting for the device. `entries` may return nothing and call
+    A log can avoid waiting for the device. `entries` may return nothing and call
     `Group.entries_loaded` later. A method `await_write(callback) -> bool` may return True while writes are
     in progress, and call back when they are done. Such a log also needs `finish_writes()`, which blocks until they are
     done and raises OSError if one has failed.
@@ -53,10 +53,10 @@ class Network(Protocol):
 
 
 class Machine(Protocol):
-    """The application's state machine. The host calls these methods, which must not raise."""
+    """The application's state machine. The host calls these methods, which must not raise unless they say so."""
 
-    def committed(self, entries: Sequence[Entry]) -> None:
-        """Apply the next committed entries. Each is delivered once per process lifetime, in order."""
+    def committed_to(self, index: int) -> None:
+        """Apply the log up to `index`, which is committed and written. Raises OSError if the log is unreadable."""
         ...
 
     def led_by(self, leader: int | None, term: int) -> None:
@@ -64,23 +64,9 @@ class Machine(Protocol):
         ...
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """Durably replace the log and the state with a snapshot as of `request.index`."""
+        """Durably replace the log and the state with committed entries that reach at least `request.index`."""
         ...
 
-
-class LogMachine(Protocol):
-    """Like `Machine`, for an application whose state is the log itself, so that entries need not be read back."""
-
-    def committed_to(self, index: int) -> None:
-        """Report that all entries up to `index` are committed."""
-        ...
-
-    def led_by(self, leader: int | None, term: int) -> None: ...
-
-    def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """Durably replace the log with committed entries that reach at least `request.index`."""
-        ...
-
-    def known_members(self) -> Iterable[tuple[int, Membership]]:
-        """Return the configurations in the restored log, in the form that `Host.add` takes."""
+    def known_members(self) -> Iterable[tuple[int, Membership]] | None:
+        """Return the configurations in the restored log, as `Host.add` takes them. None selects the request's."""
         ...

@@ -1,7 +1,8 @@
-"""Minimal file-backed Raft logs and hard states that report durability only after a flush."""
+"""Minimal file-backed Raft logs and hard states that report durability only after a flush, and a state machine."""
 
 from __future__ import annotations
 
+import math
 import zlib
 from itertools import count
 from struct import Struct
@@ -122,3 +123,40 @@ class FileHardStates:
 
     def when_all_durable(self, callback):
         self._journal.when_all_durable(callback)
+
+
+class Texts:
+    """A `raftish.host.interfaces.Machine`: the committed payloads of a log, in order."""
+
+    def __init__(self, log):
+        self.log = log
+        self.texts = []
+        self.leaders = []
+        self.applied = 0
+        self._waiting = {}
+
+    def propose(self, group, text, done):
+        """Call `done` when the proposal's index is committed: with None, or an error if another entry has it."""
+        proposed = group.propose([text])
+        self._waiting.setdefault(proposed.last, []).append((proposed.term, done))
+
+    def committed_to(self, index):
+        for entry in self.log.entries(self.applied + 1, index, math.inf):
+            self.applied = entry.index
+            if entry.kind is Kind.NORMAL:
+                self.texts.append(entry.payload)
+            for term, done in self._waiting.pop(entry.index, ()):
+                done(None if term == entry.term else Lost())
+
+    def led_by(self, leader, term):
+        self.leaders.append((leader, term))
+
+    def restore(self, request, done):
+        raise AssertionError("this log is never cut")
+
+    def known_members(self):
+        return None
+
+
+class Lost(Exception):
+    """Another entry was committed at the index of a proposal."""

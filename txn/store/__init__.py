@@ -11,7 +11,6 @@ The package is a self-contained library and does not interpret its records. See 
 """
 
 from txn.store.core.errors import (
-    BatchLost,
     Conflict,
     CorruptStore,
     Diverged,
@@ -45,7 +44,6 @@ __all__ = [
     "ANY",
     "WITHIN_BATCH",
     "Applied",
-    "BatchLost",
     "Change",
     "Conflict",
     "CorruptStore",

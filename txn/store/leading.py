@@ -1,20 +1,17 @@
 """Journals of a replicated store. Appending proposes a batch to Raft, and durable means committed.
 
-A `LeaderJournal` serves a single term, so an lsn from one term is never confused with another term's batch. A
-waiter gets `BatchLost` only if Raft reports that its batch can never commit. All other waiters get `OutcomeUnknown`
-when the term ends.
+A `LeaderJournal` serves a single term, so an lsn from one term is never confused with another term's batch. The
+waiters of uncommitted batches get `OutcomeUnknown` when the term ends.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import Callable
-from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
 from storage.io.clock import Scheduler
-from txn.store.core.errors import BatchLost, NotLeading, OutcomeUnknown, StoreFailed
+from txn.store.core.errors import NotLeading, OutcomeUnknown, StoreFailed
 from txn.store.core.state import Batch
 from txn.store.core.waiters import Callback, Waiters
 
@@ -26,19 +23,13 @@ class Proposer(Protocol):
         """Return the lsn of the next proposal. Raises `NotLeading` or `TryAgain`."""
         ...
 
-    def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        """Propose a batch and return its lsn.
-
-        `lost()` is called later if the batch can never commit. Raises `NotLeading` or `TryAgain`.
-        """
+    def propose(self, payload: bytes) -> int:
+        """Propose a batch and return its lsn. Raises `NotLeading` or `TryAgain`."""
         ...
 
     def barrier(self, done: Callback) -> None:
         """Call `done(None)` when a majority has written all that was proposed, or `done(NotLeading)`."""
         ...
-
-
-NEVER: Final = 1 << 63
 
 
 class LeaderJournal:
@@ -52,7 +43,6 @@ class LeaderJournal:
         self._scheduler = scheduler
         self._proposer = proposer
         self.durable_lsn = self._assigned_lsn = lsn
-        self._lost_from = NEVER
         self._run_scheduled = False
         self._durable_waiters = Waiters(scheduler)
 
@@ -64,7 +54,7 @@ class LeaderJournal:
         return self._proposer.next_lsn()
 
     def append(self, batch: Batch, payload: bytes) -> None:
-        lsn = self._proposer.propose(payload, partial(self._lost, batch.lsn))
+        lsn = self._proposer.propose(payload)
         if lsn != batch.lsn:
             raise AssertionError(f"batch {batch.lsn} was proposed as {lsn}")
         self._assigned_lsn = lsn
@@ -97,9 +87,6 @@ class LeaderJournal:
             self.failure = failure
             self._wake()
 
-    def _lost(self, lsn: int) -> None:
-        self._lost_from = min(lsn, self._lost_from)
-
     def _wake(self) -> None:
         if not self._run_scheduled:
             self._run_scheduled = True
@@ -110,10 +97,9 @@ class LeaderJournal:
         # ExitStack runs callbacks in reverse order and continues if one raises.
         with contextlib.ExitStack() as calls:
             if self.failure is not None:
-                calls.callback(self._durable_waiters.fire_all, BatchLost("another entry replaced the batch"))
                 unknown = OutcomeUnknown(f"the batch may or may not have been committed: {self.failure}")
                 unknown.__cause__ = self.failure
-                calls.callback(self._durable_waiters.fire, self._lost_from - 1, unknown)
+                calls.callback(self._durable_waiters.fire_all, unknown)
             calls.callback(self._durable_waiters.fire, self.durable_lsn)
 
 

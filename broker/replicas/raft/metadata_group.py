@@ -13,7 +13,7 @@ behind. A follower that is further behind fetches the snapshot.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from enum import Enum
 from functools import partial
 from typing import Final
@@ -27,7 +27,7 @@ from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.core.raft import NotLeader, NotNow
-from raftish.host.group import Group, GroupFailed, Lost
+from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
@@ -40,6 +40,7 @@ from txn.store.replicated import Replicated
 
 METADATA_GROUP: Final = 2
 """The id of the metadata Raft group. Id 1 is `PEER_MESSAGES`."""
+_APPLY_BYTES: Final = 1 << 20
 
 
 class Role(Enum):
@@ -97,13 +98,9 @@ class _Proposer:
 
         return confirm
 
-    def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
-        def done(error: Exception | None) -> None:
-            if isinstance(error, Lost):
-                lost()
-
+    def propose(self, payload: bytes) -> int:
         try:
-            return self._group.propose([payload], done).last
+            return self._group.propose([payload]).last
         except NotNow as refusal:
             raise TryAgain(str(refusal)) from refusal
         except (NotLeader, GroupFailed) as refusal:
@@ -225,31 +222,33 @@ class MetadataGroup:
 
     # Called by the Raft host.
 
-    def committed(self, entries: Sequence[Entry]) -> None:
-        if self._is_closed:
-            return
-        replicated = self.replicated
+    def committed_to(self, index: int) -> None:
+        # The store's snapshot may be ahead of the log.
+        first = self.replicated.applied_lsn + 1
         try:
-            for entry in entries:
-                if entry.index <= replicated.applied_lsn:
-                    continue
-                own = self.role is Role.LEADING and entry.term == self._leading_term
-                if not own and self.role is Role.LEADING:
-                    # A new leader's entries can be applied before `led_by` reports that leader.
-                    self._end_leadership(None)
-                if entry.kind is Kind.NORMAL:
-                    replicated.committed(entry.index, entry.payload, own=own)
-                else:
-                    replicated.passed(entry.index, own=own)
-                    if entry.kind is Kind.MEMBERSHIP:
-                        self._members = (entry.index, membership.decode(entry.payload))
-                self._applied_term = entry.term
+            while first <= index and not self._is_closed:
+                for entry in self.log.entries(first, index, _APPLY_BYTES):
+                    self._apply(entry)
+                    first += 1
         except Diverged as error:
             self._fail(error)
-            return
-        if replicated.snapshots.is_due:
-            self.snapshot()
-        self._lead_if_caught_up()
+        if not self._is_closed:
+            if self.replicated.snapshots.is_due:
+                self.snapshot()
+            self._lead_if_caught_up()
+
+    def _apply(self, entry: Entry) -> None:
+        own = self.role is Role.LEADING and entry.term == self._leading_term
+        if not own and self.role is Role.LEADING:
+            # A new leader's entries can be applied before `led_by` reports that leader.
+            self._end_leadership(None)
+        if entry.kind is Kind.NORMAL:
+            self.replicated.committed(entry.index, entry.payload, own=own)
+        else:
+            self.replicated.passed(entry.index, own=own)
+            if entry.kind is Kind.MEMBERSHIP:
+                self._members = (entry.index, membership.decode(entry.payload))
+        self._applied_term = entry.term
 
     def led_by(self, leader: int | None, term: int) -> None:
         if self._is_closed:
@@ -275,6 +274,9 @@ class MetadataGroup:
         The snapshot may be newer than that index. The entries in between are skipped when they are committed.
         """
         self._tasks.spawn(self._install_snapshot(request, done))
+
+    def known_members(self) -> None:
+        """The restored log is empty, so the configuration of the request applies."""
 
     # Leading.
 

@@ -26,7 +26,7 @@ Restore = Callable[[SnapshotRequest, Done], None]
 
 
 class RangeGroup:
-    """The `GroupLog` and `LogMachine` of one range on one node."""
+    """The `GroupLog` and `Machine` of one range on one node."""
 
     def __init__(
         self,

@@ -79,7 +79,6 @@ class Checker:
                 "committed",
                 "durable",
                 "unknown",
-                "lost",
                 "reads",
                 "events",
                 "restores",
@@ -98,7 +97,7 @@ class Checker:
         return batch
 
     def told(self, batch, outcome):
-        """Record the outcome reported to the client: durable, unknown or lost."""
+        """Record the outcome reported to the client: durable or unknown."""
         require(batch.outcome is None, "batch", batch.lsn, "is told", outcome, "after", batch.outcome)
         batch.outcome = outcome
         self.counts[outcome] += 1
@@ -131,7 +130,6 @@ class Checker:
             return
         batch = self.batches.get((entry.term, entry.index))
         require(batch is not None, "no client proposed entry", entry.index, "of term", entry.term)
-        require(batch.outcome != "lost", "batch", batch.lsn, "of term", batch.term, "was reported as lost")
         self.counts["committed"] += 1
         self.naive.apply(batch.ops)
 
@@ -168,15 +166,6 @@ class Checker:
             if batch.outcome == "durable":
                 require(
                     self._is_committed(batch), "batch", lsn, "of term", term, "was durable but is missing"
-                )
-            elif batch.outcome == "lost":
-                require(
-                    not self._is_committed(batch),
-                    "batch",
-                    lsn,
-                    "of term",
-                    term,
-                    "was reported as lost but is present",
                 )
 
 

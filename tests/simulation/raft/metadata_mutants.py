@@ -6,8 +6,7 @@ from unittest.mock import patch
 
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
 from tests.support.fault_points import fault_point
-from txn.store import Entry, Replicated, Snapshot, leading
-from txn.store.core.errors import BatchLost
+from txn.store import Entry, Replicated, Snapshot
 from txn.store.core.state import State
 from txn.store.core.watches import Watches
 from txn.store.leading import LeaderJournal
@@ -83,10 +82,6 @@ def leads_before_it_has_caught_up():
     return patch.object(*fault_point("metadata.lead-if-caught-up"), mutant)
 
 
-def reports_unknown_outcomes_as_lost():
-    return patch.object(leading, "OutcomeUnknown", BatchLost)
-
-
 def reports_proposals_as_durable():
     when_durable = LeaderJournal.when_durable
 
@@ -123,7 +118,6 @@ MUTANTS = (
     watches_lost_at_a_restore,
     watches_start_from_uncommitted_state,
     leads_before_it_has_caught_up,
-    reports_unknown_outcomes_as_lost,
     reports_proposals_as_durable,
     confirms_reads_by_itself,
     drops_the_log_before_the_snapshot_is_durable,

@@ -19,7 +19,6 @@ from tests.support.peer_messages import endpoint
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from txn.store import (
-    BatchLost,
     Conflict,
     Delete,
     Options,
@@ -304,7 +303,7 @@ class World:
         batch = self.checker.asked(ops, applied, term)
 
         def done(error):
-            kinds = {type(None): "durable", OutcomeUnknown: "unknown", BatchLost: "lost"}
+            kinds = {type(None): "durable", OutcomeUnknown: "unknown"}
             require(type(error) in kinds, "who waits is told", repr(error))
             self.checker.told(batch, kinds[type(error)])
 
@@ -333,7 +332,7 @@ class World:
             changes += [Change(Step.REMOVE, self.rng.choice(sorted(membership.voters)))]
         if changes:
             change = self.rng.choice(changes)
-            self.use(node, lambda group: group.change_members(change, lambda error: None))
+            self.use(node, lambda group: group.change_members(change))
 
     # Faults.
 

@@ -525,9 +525,9 @@ class World:
             if self.rng.random() < 0.3:
                 group.transfer(self.rng.choice(list(self.nodes)))
             elif 99 in node.raft.membership:
-                group.change_members(Change(Step.REMOVE, 99), lambda error: None)
+                group.change_members(Change(Step.REMOVE, 99))
             else:
-                group.change_members(Change(Step.ADD_LEARNER, 99), lambda error: None)
+                group.change_members(Change(Step.ADD_LEARNER, 99))
         except (NotLeader, NotNow, ChangeRefused, GroupFailed):
             pass
 

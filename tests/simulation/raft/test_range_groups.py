@@ -111,7 +111,7 @@ def test_a_follower_can_be_read_and_not_written() -> None:
             node.replica.append(0, header, data)
         assert refused.value.code is ErrorCode.not_leader_or_follower
         with pytest.raises(NotLeader):
-            node.range.group.propose([b""], lambda error: None)
+            node.range.group.propose([b""])
 
 
 def test_waiters_at_an_isolated_leader_get_an_error() -> None:

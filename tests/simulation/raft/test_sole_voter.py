@@ -63,7 +63,7 @@ class ResizingWorld(World):
                 if was_alone and self.faulty and self.rng.random() < 0.2:
                     self.later(self.rng.random() * 4, self._cut_briefly, node)
                 with suppress(NotLeader, NotNow, ChangeRefused, GroupFailed):
-                    node.range.group.change_members(change, lambda error: None)
+                    node.range.group.change_members(change)
                     self.counts["grown"] += was_alone
 
     def _cut_briefly(self, node):

@@ -16,32 +16,16 @@ import sys
 
 from broker.app.event_loop import LoopScheduler
 from raftish.core.config import Config
-from raftish.core.entries import HardState, Kind
+from raftish.core.entries import HardState
 from raftish.core.membership import Membership
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.host import Host
 from raftish.net.transport import Transport
 from storage.io.real_disk import RealDisk
-from tests.support.file_log import FileHardStates, FileLog
+from tests.support.file_log import FileHardStates, FileLog, Texts
 
 SECRET = b"the secret of a cluster in a test"
 CONFIG = Config(election_timeout_ms=400, heartbeat_ms=60, retry_ms=200)
-
-
-class Texts:
-    """The state machine of a Raft group: the appended strings, in order."""
-
-    def __init__(self):
-        self.texts = []
-
-    def committed(self, entries):
-        self.texts += [entry.payload.decode() for entry in entries if entry.kind is Kind.NORMAL]
-
-    def led_by(self, leader, term):
-        pass
-
-    def restore(self, request, done):
-        raise AssertionError("no log is ever cut in this service")
 
 
 class Receiver:
@@ -75,7 +59,7 @@ class Service:
         self.machines = {}
         for number in range(groups):
             log = FileLog(disk, scheduler, f"log-{number}")
-            machine = self.machines[number] = Texts()
+            machine = self.machines[number] = Texts(log)
             hard_state = hard_states.found.get(number, HardState(0, None))
             self.host.add(number, log, hard_state, log.known_members(first), machine)
 
@@ -103,7 +87,7 @@ class Service:
         group = self.host.groups[request["group"]]
         try:
             if request["op"] == "append":
-                group.propose([request["text"].encode()], settle)
+                self.machines[group.number].propose(group, request["text"].encode(), settle)
                 if self.hasty:
                     settle(None)
             else:
@@ -115,7 +99,7 @@ class Service:
             return {"error": type(error).__name__, "leader": group.leader}
         if request["op"] == "append":
             return {"error": None}
-        return {"error": None, "texts": list(self.machines[request["group"]].texts)}
+        return {"error": None, "texts": [text.decode() for text in self.machines[group.number].texts]}
 
 
 async def main():

@@ -53,10 +53,6 @@ class OutcomeUnknown(StoreFailed):
     """This node lost leadership before the batch was known to be committed. It may still commit."""
 
 
-class BatchLost(StoreFailed):
-    """The batch will never commit, because another entry replaced it in the Raft log."""
-
-
 class Diverged(MetaStoreError):
     """A committed batch does not apply to this node's state. The node must stop."""
 

@@ -7,36 +7,21 @@ import random
 import pytest
 
 from raftish.core.config import Config
-from raftish.core.entries import HardState, Kind
+from raftish.core.entries import HardState
 from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import NO_ROUND, Heartbeat, HeartbeatResponse
 from raftish.core.raft import NotLeader, Role
 from raftish.host import elections
-from raftish.host.group import GroupFailed, InDoubt, Lost
+from raftish.host.group import GroupFailed
 from raftish.host.host import Host
 from raftish.net.codec import decode, encode
 from raftish.net.datagram import Gate, Sender
-from tests.support.file_log import FileHardStates, FileLog
+from tests.support.file_log import FileHardStates, FileLog, Lost, Texts
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 
 CONFIG = Config(election_timeout_ms=200, heartbeat_ms=40, retry_ms=100)
 SECRET = b"s"
-
-
-class Texts:
-    def __init__(self):
-        self.texts = []
-        self.leaders = []
-
-    def committed(self, entries):
-        self.texts += [entry.payload for entry in entries if entry.kind is Kind.NORMAL]
-
-    def led_by(self, leader, term):
-        self.leaders.append((leader, term))
-
-    def restore(self, request, done):
-        raise AssertionError("no log is cut here")
 
 
 class Wire:
@@ -95,7 +80,7 @@ class Cluster:
         first = Membership(frozenset(self.names))
         for number in range(self.groups):
             log = FileLog(disk, scheduler, f"log-{number}")
-            machine = self.machines[node, number] = Texts()
+            machine = self.machines[node, number] = Texts(log)
             hard_state = hard_states.found.get(number, HardState(0, None))
             host.add(number, log, hard_state, log.known_members(first), machine)
 
@@ -121,7 +106,9 @@ class Cluster:
     def propose(self, number, text, outcomes):
         group = self.leader(number)
         if group is not None:
-            group.propose([text], lambda error: outcomes.append((text, error)))
+            self.machines[group.raft.node_id, number].propose(
+                group, text, lambda error: outcomes.append((text, error))
+            )
 
 
 def test_groups_elect_commit_and_apply():
@@ -206,7 +193,7 @@ def test_a_proposal_that_another_leaders_entry_replaced_is_lost():
     old = cluster.leader(0)
     cluster.cut.add(old.raft.node_id)
     outcomes, kept = [], []
-    old.propose([b"alone"], lambda error: outcomes.append(error))
+    cluster.machines[old.raft.node_id, 0].propose(old, b"alone", outcomes.append)
     cluster.run_until(lambda: cluster.leader(0) is not None)
     cluster.propose(0, b"kept", kept)
     cluster.run_until(lambda: kept)
@@ -223,12 +210,11 @@ def test_leadership_moves_and_members_change():
     target = next(node for node in cluster.names if node != leader.raft.node_id)
     leader.transfer(target)
     cluster.run_until(lambda: cluster.hosts[target].groups[0].raft.is_leader)
-    outcomes = []
     cluster.scheduler.advance(50)
     away = leader.raft.node_id
-    cluster.leader(0).change_members(Change(Step.REMOVE, away), outcomes.append)
-    cluster.run_until(lambda: outcomes)
-    assert outcomes == [None]
+    cluster.leader(0).change_members(Change(Step.REMOVE, away))
+    raft = cluster.leader(0).raft
+    cluster.run_until(lambda: raft.commit >= raft.memberships.index)
     assert away not in cluster.leader(0).raft.membership
     assert cluster.machines[target, 0].leaders[-1] == (target, cluster.leader(0).raft.term)
 
@@ -238,12 +224,11 @@ def test_failed_flush_stops_the_group_only_on_that_node():
     leader = cluster.leader(0)
     node = leader.raft.node_id
     cluster.disks[node].fail("flush", "log-0")
-    outcomes = []
-    leader.propose([b"x"], outcomes.append)
+    leader.propose([b"x"])
     cluster.run_until(lambda: leader.failure is not None)
     assert isinstance(leader.failure, OSError)
     with pytest.raises(GroupFailed):
-        leader.propose([b"y"], outcomes.append)
+        leader.propose([b"y"])
     cluster.run_until(lambda: cluster.leader(0) is not None)
     assert cluster.leader(0).raft.node_id != node
     assert cluster.hosts[node].groups[1].failure is None
@@ -284,7 +269,7 @@ def test_removed_group_receives_no_messages():
     cluster.scheduler.advance(500)
     assert list(host.groups) == [1]
     with pytest.raises(ValueError, match="already exists"):
-        host.add(1, FileLog(SimDisk(), cluster.scheduler, "x"), HardState(0, None), [], Texts())
+        host.add(1, FileLog(SimDisk(), cluster.scheduler, "x"), HardState(0, None), [], Texts(None))
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -361,8 +346,8 @@ class Fetching(Texts):
     """Fetches its state from another node's state machine, and succeeds at the second attempt."""
 
     def __init__(self, cluster, log):
-        super().__init__()
-        self.cluster, self.log, self.requests = cluster, log, []
+        super().__init__(log)
+        self.cluster, self.requests = cluster, []
 
     def restore(self, request, done):
         self.requests.append(request)
@@ -370,6 +355,7 @@ class Fetching(Texts):
             self.cluster.scheduler.call_later(5, done, OSError("the files did not come"))
             return
         self.texts = list(self.cluster.machines[request.source, 0].texts)
+        self.applied = request.index
         self.log.install(request.index, request.index_term)
         self.cluster.scheduler.call_later(5, done, None)
 
@@ -411,17 +397,6 @@ def test_lagging_node_installs_a_snapshot_and_catches_up():
     cluster.propose(0, b"5", outcomes)
     cluster.run_until(lambda: len(machine.texts) == 6)
     assert machine.texts == [b"%d" % number for number in range(6)]
-
-
-def test_proposal_outcome_is_unknown_after_a_snapshot_install():
-    cluster = cluster_that_fetches()
-    old = cluster.leader(0)
-    outcomes = []
-    cluster.cut.add(old.raft.node_id)
-    old.propose([b"alone"], outcomes.append)
-    go_on_without(cluster, old.raft.node_id)
-    cluster.run_until(lambda: outcomes)
-    assert isinstance(outcomes[0], InDoubt)
 
 
 def test_pending_reads_fail_when_the_group_stops():

@@ -21,7 +21,7 @@ class Node:
         self.disk.scheduler = self.scheduler
         self.replicated = Replicated.open(self.disk, "m", self.scheduler, options)
         self.view = self.replicated.view
-        self.log: dict[int, tuple[bytes, Callable[[], None]]] = {}
+        self.log: dict[int, bytes] = {}
         self.last = self.replicated.applied_lsn
         self.refusal: Exception | None = None
         self.outcomes: list[Any] = []
@@ -29,11 +29,11 @@ class Node:
     def next_lsn(self) -> int:
         return self.last + 1
 
-    def propose(self, payload: bytes, lost: Callable[[], None]) -> int:
+    def propose(self, payload: bytes) -> int:
         if self.refusal is not None:
             raise self.refusal
         self.last += 1
-        self.log[self.last] = (payload, lost)
+        self.log[self.last] = payload
         return self.last
 
     def barrier(self, done: Callable[[Exception | None], None]) -> None:
@@ -49,7 +49,7 @@ class Node:
     def commit(self, upto: int) -> None:
         for lsn in sorted(self.log):
             if self.replicated.applied_lsn < lsn <= upto:
-                self.replicated.committed(lsn, self.log[lsn][0], own=True)
+                self.replicated.committed(lsn, self.log[lsn], own=True)
 
     def tell(self, name: str) -> Callable[[Exception | None], None]:
         return lambda error: self.outcomes.append((name, type(error)))

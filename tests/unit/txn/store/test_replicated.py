@@ -10,7 +10,6 @@ import pytest
 from tests.unit.txn.store.node import Node
 from txn.store import (
     ABSENT,
-    BatchLost,
     Change,
     Conflict,
     Delete,
@@ -95,11 +94,8 @@ def test_waiters_of_a_deposed_leader_get_an_unknown_outcome() -> None:
         store.when_durable(lsn, node.tell(str(lsn)))
     node.commit(2)
     node.replicated.follow(None)
-    # In the same event-loop iteration, Raft truncated the log from that index.
-    for lsn in (5, 4):
-        node.log[lsn][1]()
     assert node.outcomes == [], "the store's owner is stopped first"
-    expected = [("2", OK), ("3", OutcomeUnknown), ("4", BatchLost), ("5", BatchLost)]
+    expected = [("2", OK), ("3", OutcomeUnknown), ("4", OutcomeUnknown), ("5", OutcomeUnknown)]
     assert node.told() == expected
     assert isinstance(store.failure, NotLeading)
     assert issubclass(OutcomeUnknown, StoreFailed)
