@@ -46,7 +46,6 @@ from broker.replicas.integrity.durable_ends import DurableEnds, remove_durable_e
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
-from broker.replicas.leader_client import LeaderClient
 from broker.replicas.load_reports import LoadReports
 from broker.replicas.loader import ReplicaEvents
 from broker.replicas.manager import ReplicaManager
@@ -62,7 +61,7 @@ from broker.replicas.record_watch import RecordWatch
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.retention.tiering import ClusterEngine
-from broker.replicas.seals import SealHandler
+from broker.replicas.seals import SealHandler, call_leader
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
@@ -583,16 +582,13 @@ class ClusterNode:
             peer_address=self.membership.peer_address,
             transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
-            leaders=LeaderClient(
-                self.rpc, term_tasks, self.view.leader_of, lambda group: group in self.topics.ranges
-            ),
+            leaders=partial(call_leader, self.rpc, self.view.leader_of),
         )
 
     def _follow(self) -> None:
         tasks, self._controller_tasks = self._controller_tasks, None
         if tasks is not None:
             self.node.serve_as(None)
-            self.rpc.cancel_calls(tasks)
             self.membership.directory.extra_addresses = {}
             tasks.end()
 

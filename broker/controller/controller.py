@@ -26,8 +26,8 @@ from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.peers.shards import ProducerIdBlock
-from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
+from broker.replicas.seals import CallLeader
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
@@ -63,7 +63,7 @@ class Controller:
         peer_address: Callable[[int], str],
         transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
-        leaders: LeaderClient,
+        leaders: CallLeader,
         tiering: Tiering,
     ) -> None:
         """`topics` must contain every topic in `store`."""

@@ -23,9 +23,8 @@ from broker.metadata.layout_policy import Arranged
 from broker.metadata.records import RangeRecord, stored_range, stored_ranges
 from broker.metadata.storage_errors import storage_error
 from broker.peers.ranges import LeaderStatus
-from broker.replicas.leader_client import LeaderClient
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.seals import Seals
+from broker.replicas.seals import CallLeader, Seals
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.tasks import Signal
 from storage.io.clock import Paced
@@ -61,7 +60,7 @@ class SplitMergeController:
         *,
         led: Callable[[int], LeaderStatus | None],
         new_group: Callable[[], int],
-        leaders: LeaderClient,
+        leaders: CallLeader,
         merging: Merging,
         max_ranges: int,
     ) -> None:

@@ -79,7 +79,7 @@ class ProducerIds:
     def _request(self) -> None:
         if not self._is_requesting:
             self._is_requesting = True
-            self._rpc.start_call(ProducerIdsRequest, self._on_block, target=self._controller, retry=_RETRY)
+            self._rpc.start_call(self._controller, ProducerIdsRequest(), self._on_block, _RETRY)
 
     def _on_block(self, block: ProducerIdBlock | None) -> None:
         self._is_requesting = False

@@ -114,8 +114,7 @@ class CoordinatorShard:
         self.groups.reconfigure(configs.group_config(config))
 
     def close(self) -> None:
-        """Cancel the shard's calls to other nodes. The caller ends the scheduler."""
-        self._services.rpc.cancel_calls(self.scheduler)
+        """Stop the shard's part in the commit protocol. The caller ends the scheduler."""
         self.participant.protocol.close()
 
     # Transactions.

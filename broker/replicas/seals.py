@@ -8,21 +8,25 @@ replica seals the segment at the same position.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from broker.metadata.layout_policy import Arranged
 from broker.metadata.succession import Span
 from broker.peers.ranges import SealRequest, SealResponse, SealStatus
 from broker.replicas.hosted import HostedReplica
-from broker.replicas.leader_client import LeaderClient
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
-from raftish.net.rpc import Respond, RpcEndpoint
-from raftish.tasks import TaskScope, TimedOut, sleep, timeout
+from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
+from raftish.tasks import Future, TaskScope, TimedOut, sleep, timeout
 from storage.io.clock import Scheduler
 from wire.errors import ErrorCode, KafkaError
 
 POLL_MS: Final = 10
+_RETRY: Final = Retry(first_ms=100, max_ms=200, max_attempts=10)
+"""A client waits for these calls, so they must find a new leader soon after its election."""
+
+CallLeader = Callable[[SealRequest], Future[SealResponse]]
 TIMEOUT_MS: Final = 30_000
 
 
@@ -71,6 +75,13 @@ class SealHandler:
         return None
 
 
+def call_leader(
+    rpc: RpcEndpoint, leader_of: Callable[[int], int | None], request: SealRequest
+) -> Future[SealResponse]:
+    """Send each attempt to the range's leader of the moment. The future fails with `RpcFailed`."""
+    return rpc.call(partial(leader_of, request.group), request, _RETRY)
+
+
 class Seals:
     """The controller's side. `spans` returns the partition spans of a topic's ranges, for the result."""
 
@@ -78,7 +89,7 @@ class Seals:
         self,
         topics: RangeTopics,
         scheduler: Scheduler,
-        leaders: LeaderClient,
+        leaders: CallLeader,
         spans: Callable[[ReplicatedTopic], tuple[Span, ...]],
     ) -> None:
         self._topics = topics
@@ -105,14 +116,16 @@ class Seals:
         return Arranged(self._spans(topic), changed)
 
     async def _seal(self, topic: ReplicatedTopic, partition: int) -> bool:
-        segment_id = None
+        group, segment_id = topic.group_of(partition), None
         while self._topics.get(topic.name) is topic:
-            group = topic.group_of(partition)
-            response = await self._leaders.call(group, SealRequest(group, segment_id))
-            if response is not None and response.status in (SealStatus.SEALED, SealStatus.EMPTY):
+            if group != topic.group_of(partition):
+                # A split or merge in the meantime has sealed the old range's segment. Start with the new range.
+                group, segment_id = topic.group_of(partition), None
+            try:
+                response = await self._leaders(SealRequest(group, segment_id))
+            except RpcFailed:
+                continue
+            if response.status in (SealStatus.SEALED, SealStatus.EMPTY):
                 return response.status is SealStatus.SEALED
-            # A split or merge in the meantime has sealed the old range's segment. Start again with the new range.
-            segment_id = (
-                response.segment_id if response is not None and topic.group_of(partition) == group else None
-            )
+            segment_id = response.segment_id
         raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted")

@@ -49,16 +49,13 @@ class RpcFailed(Exception):
 
 
 class _Call(msgspec.Struct, eq=False):
-    request: Callable[[], Request[Any]]
+    request: Request[Any]
     done: Callable[[Any], None]
     target: Callable[[], int | None]
-    wanted: Callable[[], bool] | None
-    scheduler: Scheduler
     retry: Retry
     wait_ms: int
     attempts: int = 0
     timer: Timer | None = None
-    response_types: tuple[type[PeerMessage], ...] = ()
 
 
 class RpcEndpoint:
@@ -153,43 +150,29 @@ class RpcEndpoint:
                 )
 
         find = (lambda: target) if isinstance(target, int) else target
-        future.on_cancel = self.start_call(lambda: request, done, target=find, retry=retry)
+        future.on_cancel = self.start_call(find, request, done, retry)
         return future
 
     def start_call(
         self,
-        request: Callable[[], Request[R]],
-        done: Callable[[R | None], None],
-        *,
         target: Callable[[], int | None],
-        wanted: Callable[[], bool] | None = None,
-        scheduler: Scheduler | None = None,
+        request: Request[R],
+        done: Callable[[R | None], None],
         retry: Retry = DEFAULT_RETRY,
     ) -> Callable[[], None]:
         """Send a request until it is answered, with a callback.
 
         Args:
-            request: Builds the request for each attempt.
-            done: Called once, in a later event-loop iteration, with the response. It gets None if the attempts ran out
-                or `wanted` returned False.
             target: Names the node for each attempt, so a call follows a leader change. None skips the attempt.
-            wanted: Checked before each attempt. False ends the call.
-            scheduler: Runs the retries and `done`; see `cancel_calls`. The default is the endpoint's scheduler.
+            done: Called once, in a later event-loop iteration, with the response, or None if the attempts ran out.
 
         Returns:
             A function that ends the call. `done` is then called only if the response had already arrived.
         """
         call_id = next(self._call_ids)
-        scheduler = scheduler or self._scheduler
-        self._calls[call_id] = _Call(request, done, target, wanted, scheduler, retry, retry.first_ms)
+        self._calls[call_id] = _Call(request, done, target, retry, retry.first_ms)
         self._attempt(call_id)
         return partial(self._cancel, call_id)
-
-    def cancel_calls(self, scheduler: Scheduler) -> None:
-        """End all calls that run on `scheduler`, for example because its Raft term is over."""
-        for call_id, call in list(self._calls.items()):
-            if call.scheduler is scheduler:
-                self._cancel(call_id)
 
     def _cancel(self, call_id: int) -> None:
         call = self._calls.pop(call_id, None)
@@ -200,22 +183,18 @@ class RpcEndpoint:
         call = self._calls.get(call_id)
         if call is None:
             return
-        if call.attempts == call.retry.max_attempts or (call.wanted is not None and not call.wanted()):
+        if call.attempts == call.retry.max_attempts:
             self._cancel(call_id)
-            call.scheduler.call_soon(call.done, None)
+            self._scheduler.call_soon(call.done, None)
             return
         call.attempts += 1
-        call.timer = call.scheduler.call_later(call.wait_ms, self._attempt, call_id)
+        call.timer = self._scheduler.call_later(call.wait_ms, self._attempt, call_id)
         call.wait_ms = min(2 * call.wait_ms, call.retry.max_ms)
         node = call.target()
-        if node is None:
-            return
-        request = call.request()
-        call.response_types = self._codec.responses[type(request)]
         if node == self.node_id:
-            self._scheduler.call_soon(self._on_request, node, call_id, request)
-        else:
-            self._transmit(node, self._codec.encode(request, call_id))
+            self._scheduler.call_soon(self._on_request, node, call_id, call.request)
+        elif node is not None:
+            self._transmit(node, self._codec.encode(call.request, call_id))
 
     # Receiving.
 
@@ -265,11 +244,11 @@ class RpcEndpoint:
         call = self._calls.get(call_id)
         if call is None:
             return  # a duplicate, or the call has ended
-        if type(response) not in call.response_types:
+        if type(response) not in self._codec.responses[type(call.request)]:
             self._reject(peer, f"{type(response).__name__} is not a valid response to call {call_id}")
             return
         self._cancel(call_id)
-        call.scheduler.call_soon(call.done, response)
+        self._scheduler.call_soon(call.done, response)
 
     def _reject(self, peer: int, reason: str) -> None:
         self.rejected += 1

@@ -78,7 +78,7 @@ class MetadataBarrier:
     def _start(self) -> None:
         if self._next and not self._current:
             self._current, self._next = self._next, []
-            self._rpc.start_call(CommitIndexRequest, self._on_index, target=self._leader, retry=_RETRY)
+            self._rpc.start_call(self._leader, CommitIndexRequest(), self._on_index, _RETRY)
 
     def _on_index(self, response: CommitIndexResponse | None) -> None:
         if response is None:

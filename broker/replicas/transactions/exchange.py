@@ -161,8 +161,7 @@ class Exchange:
             reply(KafkaError(response.code, response.message) if isinstance(response, Refused) else None)
 
         shard = keys.shard_of_seq(key[2])
-        request = partial(AbortRequest, shard, key)
-        self._rpc.start_call(request, done, target=partial(self._shard_leader, shard))
+        self._rpc.start_call(partial(self._shard_leader, shard), AbortRequest(shard, key), done)
 
     # Splits, merges and deleted topics.
 

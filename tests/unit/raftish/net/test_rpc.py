@@ -103,23 +103,16 @@ def test_a_call_follows_its_target():
 
 
 def test_retries_do_not_reach_a_busy_handler_and_ended_calls_get_no_response():
-    nodes, pending, responses, wanted = Nodes(), [], [], [True]
-    term = SimScheduler()
+    nodes, pending, responses = Nodes(), [], []
     nodes.two.serve(CountRequest, lambda peer, request, respond: pending.append(respond))
-    nodes.one.start_call(CountRequest, responses.append, target=lambda: 2, wanted=lambda: wanted[0])
-    nodes.one.start_call(CountRequest, responses.append, target=lambda: 2, scheduler=term)
-    nodes.one.start_call(CountRequest, responses.append, target=lambda: 2)()
+    nodes.one.start_call(lambda: 2, CountRequest(), responses.append)
+    nodes.one.start_call(lambda: 2, CountRequest(), responses.append)()
     nodes.scheduler.advance(2_000)
-    assert len(pending) == 3
-    nodes.one.cancel_calls(term)
+    assert len(pending) == 2
     pending[1](Count(1))
-    pending[2](Count(2))
-    nodes.scheduler.advance(10)
-    term.run_until_idle()
-    assert not responses
-    wanted[0] = False
+    pending[0](Count(2))
     nodes.scheduler.run_until_idle()
-    assert responses == [None]
+    assert responses == [Count(2)]
 
 
 def test_cancelling_the_future_stops_the_retries():
