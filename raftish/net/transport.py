@@ -121,12 +121,12 @@ class Transport:
         self._jitter = jitter
         self._gates: dict[int, deque[Gate]] = {}
         self._peer_is_up: dict[int, asyncio.Event] = {}
-        self._senders: dict[int, Sender] = {}
+        self._senders: dict[int, tuple[Sender, Address]] = {}
+        """Datagrams use the key of the latest stream to the peer, and the address that its host name resolved to."""
         self._outgoing: dict[int, _Outgoing] = {}
         self._incoming: set[_Incoming] = set()
         self._datagrams: deque[tuple[bytes, Address]] = deque(maxlen=self.limits.max_queued_datagrams)
         self._datagrams_wait = asyncio.Event()
-        self._udp_addresses: dict[int, Address] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._keepers: dict[int, tuple[Address, asyncio.Task[None]]] = {}
         """By peer: its address, and the task that keeps the stream to it open."""
@@ -163,7 +163,7 @@ class Transport:
             if wanted.get(peer) != address:
                 task.cancel()
                 del self._keepers[peer]
-                self._udp_addresses.pop(peer, None)
+                self._senders.pop(peer, None)
                 self._outgoing.pop(peer, None)
         for peer, address in wanted.items():
             if peer not in self._keepers:
@@ -178,9 +178,7 @@ class Transport:
         if self._tls_server is not None:
             server, self._tls_server = self._tls_server, None
             await server.close()
-        for outgoing in self._outgoing.values():
-            outgoing.write_waiting()
-        for stream in [*self._outgoing.values(), *self._incoming]:
+        for stream in list(self._incoming):
             stream.abort()
         if self._udp is not None:
             self._udp.close()
@@ -207,10 +205,10 @@ class Transport:
             stream.send(frames)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
-        sender, address = self._senders.get(peer), self._udp_addresses.get(peer)
-        if sender is None or address is None:
+        if peer not in self._senders:
             self.dropped += 1
             return
+        sender, address = self._senders[peer]
         for datagram in sender.pack(incarnation, beats):
             self.dropped += len(self._datagrams) == self._datagrams.maxlen
             self._datagrams.append((datagram, address))
@@ -229,49 +227,61 @@ class Transport:
         """
         if peer not in self._keepers:
             raise ConnectionError(f"the address of node {peer} is not known")
-        reader, writer = await asyncio.open_connection(*self._keepers[peer][0], ssl=self._client_tls())
-        handshake = Initiator(self.secret, self.node, peer, self.random_bytes(NONCE_BYTES), is_tunnel=True)
-        with contextlib.ExitStack() as on_failure:
-            on_failure.callback(writer.transport.abort)
-            try:
-                writer.write(handshake.hello())
-                writer.write(handshake.prove(await reader.readexactly(CHALLENGE_BYTES)))
-            except (EOFError, HandshakeFailed) as error:
-                raise ConnectionError(f"handshake with node {peer}: {error}") from error
-            on_failure.pop_all()
+        try:
+            reader, writer, _ = await self._connect(peer, self._keepers[peer][0], is_tunnel=True)
+        except (EOFError, HandshakeFailed) as error:
+            raise ConnectionError(f"handshake with node {peer}: {error}") from error
         return reader, writer
 
-    def _client_tls(self) -> ssl.SSLContext | None:
-        return self._tls.client() if self._tls is not None else None
+    async def _connect(
+        self, peer: int, address: Address, *, is_tunnel: bool
+    ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter, bytes]:
+        """Return an authenticated stream and its session key. Raises OSError, EOFError or `HandshakeFailed`."""
+        reader, writer = await asyncio.open_connection(
+            *address, ssl=self._tls.client() if self._tls else None
+        )
+        handshake = Initiator(
+            self.secret, self.node, peer, self.random_bytes(NONCE_BYTES), is_tunnel=is_tunnel
+        )
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(writer.transport.abort)
+            _close_when_stalled(writer.transport, self.limits.stalled_ms)
+            _write(writer.transport, handshake.hello())
+            _write(writer.transport, handshake.prove(await reader.readexactly(CHALLENGE_BYTES)))
+            on_failure.pop_all()
+        return reader, writer, handshake.session_key
+
+    async def _use_stream(self, peer: int, address: Address) -> None:
+        """Open the stream for messages to `peer`, and return when it has ended. Raises as `_connect`."""
+        async with asyncio.timeout(self.limits.handshake_ms / 1000):
+            reader, writer, session_key = await self._connect(peer, address, is_tunnel=False)
+        host, port, *_ = writer.get_extra_info("peername") or address
+        self._senders[peer] = Sender(session_key, self.node, peer), (host, port)
+        stream = self._outgoing[peer] = _Outgoing(writer.transport)
+        try:
+            await reader.read(1)  # The peer sends nothing after the handshake.
+        except OSError as error:
+            self.report(f"stream to node {peer}: {error}")
+        finally:
+            if self._outgoing.get(peer) is stream:
+                del self._outgoing[peer]
+            stream.write_waiting()
+            writer.transport.abort()
 
     async def _keep_connected(self, peer: int, address: Address) -> None:
         backoff_ms = self.limits.first_backoff_ms
-        loop = asyncio.get_running_loop()
         is_up = self._peer_is_up.setdefault(peer, asyncio.Event())
         warned = ""
         while True:
             is_up.clear()
-            stream = _Outgoing(self, peer)
             try:
-                async with asyncio.timeout(self.limits.handshake_ms / 1000):
-                    await loop.create_connection(lambda s=stream: s, *address, ssl=self._client_tls())
-                    await asyncio.shield(stream.ready)
-                # Datagrams go to the address that the stream's host name resolved to.
-                self._udp_addresses[peer] = stream.address
-                self._senders[peer] = Sender(stream.session_key, self.node, peer)
-                self._outgoing[peer] = stream
+                await self._use_stream(peer, address)
                 backoff_ms, warned = self.limits.first_backoff_ms, ""
-                await asyncio.shield(stream.closed)
-            except (OSError, TimeoutError, HandshakeFailed) as error:
+            except (OSError, EOFError, HandshakeFailed) as error:
                 self.report(f"no stream to node {peer}: {error}")
                 if isinstance(error, HandshakeFailed | ssl.SSLCertVerificationError) and str(error) != warned:
                     warned = str(error)
                     self._warn(f"cannot connect to node {peer} at {address[0]}:{address[1]}: {error}")
-            finally:
-                if self._outgoing.get(peer) is stream:
-                    del self._outgoing[peer]
-                stream.write_waiting()
-                stream.abort()
             # A restarted peer accepts no heartbeat before it has this stream, so do not let it wait for the backoff.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(backoff_ms * (0.5 + self._jitter()) / 1000):
@@ -341,54 +351,24 @@ def _close_when_stalled(transport: asyncio.BaseTransport, limit_ms: int) -> None
     Otherwise TCP retransmits for a quarter of an hour, at intervals of up to two minutes. A stream would stay silent
     that long after a partition, while heartbeats arrive and prevent an election. An incoming one would never close.
     """
-    with contextlib.suppress(OSError):  # The stream has been closed already.
-        connection = transport.get_extra_info("socket")
+    connection = transport.get_extra_info("socket")
+    if connection is not None and not transport.is_closing():
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         if hasattr(socket, "TCP_USER_TIMEOUT"):
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, limit_ms)
 
 
-class _Stream(asyncio.Protocol):
-    def __init__(self, owner: Transport) -> None:
-        self.owner = owner
-        self._transport: asyncio.Transport | None = None
-        self._head = bytearray()
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's.
-        self._transport = cast(asyncio.Transport, transport)
-        _close_when_stalled(transport, self.owner.limits.stalled_ms)
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._transport.get_write_buffer_size() if self._transport is not None else 0
-
-    def write(self, data: bytes) -> None:
-        if self._transport is not None and not self._transport.is_closing():
-            self._transport.write(data)
-
-    def abort(self) -> None:
-        if self._transport is not None:
-            self._transport.abort()
-
-    def _take_head(self, size_bytes: int) -> bytes | None:
-        if len(self._head) < size_bytes:
-            return None
-        taken = bytes(self._head[:size_bytes])
-        del self._head[:size_bytes]
-        return taken
+def _write(transport: asyncio.WriteTransport, data: bytes) -> None:
+    if not transport.is_closing():  # uvloop would raise
+        transport.write(data)
 
 
-class _Outgoing(_Stream):
-    """Carries this node's messages to `peer`. It receives only the handshake's challenge."""
+class _Outgoing:
+    """Collects this node's messages to one peer into few writes."""
 
-    def __init__(self, owner: Transport, peer: int) -> None:
-        super().__init__(owner)
-        loop = asyncio.get_running_loop()
-        self.ready: asyncio.Future[None] = loop.create_future()
-        self.closed: asyncio.Future[None] = loop.create_future()
-        self._handshake = Initiator(owner.secret, owner.node, peer, owner.random_bytes(NONCE_BYTES))
-        self._call_soon = loop.call_soon
+    def __init__(self, transport: asyncio.WriteTransport) -> None:
+        self._transport = transport
+        self._call_soon = asyncio.get_running_loop().call_soon
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
 
@@ -411,54 +391,21 @@ class _Outgoing(_Stream):
     def write_waiting(self) -> None:
         if self._waiting:
             waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-            self.write(b"".join(waiting))
+            _write(self._transport, b"".join(waiting))
 
     @property
-    def session_key(self) -> bytes:
-        return self._handshake.session_key
-
-    @property
-    def address(self) -> Address:
-        assert self._transport is not None
-        host, port, *_ = self._transport.get_extra_info("peername")
-        return host, port
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
-        self.write(self._handshake.hello())
-
-    def data_received(self, data: bytes) -> None:
-        self._head += data
-        if self.ready.done() or len(self._head) > CHALLENGE_BYTES:
-            self.abort()
-            return
-        challenge = self._take_head(CHALLENGE_BYTES)
-        if challenge is not None:
-            try:
-                self.write(self._handshake.prove(challenge))
-            except HandshakeFailed as error:
-                self._fail(error)
-                self.abort()
-            else:
-                self.ready.set_result(None)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._fail(ConnectionError(f"closed: {exc}"))
-        if not self.closed.done():
-            self.closed.set_result(None)
-
-    def _fail(self, error: Exception) -> None:
-        if not self.ready.done():
-            self.ready.set_exception(error)
-            # Mark the exception as retrieved, because the waiter may have timed out.
-            self.ready.exception()
+    def queued_bytes(self) -> int:
+        return 0 if self._transport.is_closing() else self._transport.get_write_buffer_size()
 
 
-class _Incoming(_Stream):
+class _Incoming(asyncio.Protocol):
     """Receives a peer's messages once the peer has authenticated."""
 
+    _transport: asyncio.Transport
+
     def __init__(self, owner: Transport) -> None:
-        super().__init__(owner)
+        self.owner = owner
+        self._head = bytearray()
         self._handshake: Acceptor | None = Acceptor(owner.secret, owner.node, owner.random_bytes(NONCE_BYTES))
         self._challenged = False
         self._peer = -1
@@ -466,11 +413,16 @@ class _Incoming(_Stream):
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        super().connection_made(transport)
+        # uvloop's transports are not subclasses of asyncio's.
+        self._transport = cast(asyncio.Transport, transport)
+        _close_when_stalled(transport, self.owner.limits.stalled_ms)
         name = transport.get_extra_info("peername")
         self.owner.admit(self, name[0] if name else "")
         loop = asyncio.get_running_loop()
         self._deadline = loop.call_later(self.owner.limits.handshake_ms / 1000, self.abort)
+
+    def abort(self) -> None:
+        self._transport.abort()
 
     def data_received(self, data: bytes) -> None:
         try:
@@ -485,19 +437,16 @@ class _Incoming(_Stream):
     def _greet(self, data: bytes) -> None:
         self._head += data
         assert self._handshake is not None
-        if not self._challenged:
-            hello = self._take_head(HELLO_BYTES)
-            if hello is None:
-                return
-            self.write(self._handshake.challenge(hello))
+        if not self._challenged and len(self._head) >= HELLO_BYTES:
+            _write(self._transport, self._handshake.challenge(bytes(self._head[:HELLO_BYTES])))
             self._challenged = True
-        proof = self._take_head(PROOF_BYTES)
-        if proof is None:
+        end = HELLO_BYTES + PROOF_BYTES
+        if len(self._head) < end:
             return
-        self._peer = self._handshake.accept(proof)
+        self._peer = self._handshake.accept(bytes(self._head[HELLO_BYTES:end]))
         handshake, self._handshake = self._handshake, None
-        self._no_stranger_any_more()
-        rest = bytes(self._head)
+        self._end_handshake()
+        rest = bytes(self._head[end:])
         self._head.clear()
         if handshake.is_tunnel:
             self._become_tunnel(rest)
@@ -510,7 +459,6 @@ class _Incoming(_Stream):
         protocol = self.owner.accept_tunnel()
         if protocol is None:
             raise HandshakeFailed("this node accepts no tunnels")
-        assert self._transport is not None
         self.owner.forget(self)
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
@@ -524,12 +472,12 @@ class _Incoming(_Stream):
                 raise BadMessage(f"a message from {message.source} to {message.target}")
             self.owner.receiver.received(group, message)
 
-    def _no_stranger_any_more(self) -> None:
+    def _end_handshake(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
             self.owner.pending_connections.discard(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        self._no_stranger_any_more()
+        self._end_handshake()
         self.owner.forget(self)

@@ -120,13 +120,13 @@ def test_messages_of_consecutive_iterations_share_a_write_and_keep_their_order(r
             stream = one.transport._outgoing[2]
             typed = [(1, PeerPayload(1, 2, 0, b"%d" % number)) for number in range(6)]
             said = [*typed[:3], (5, append(1, 2)), *typed[3:]]
-            with patch.object(stream, "write", wraps=stream.write) as write:
+            with patch.object(stream, "_transport", wraps=stream._transport) as wire:
                 one.transport.send(2, said[:4])
                 await asyncio.sleep(0)
                 one.transport.send(2, said[4:])
                 await until(lambda: len(two.heard.messages) == len(said))
             assert two.heard.messages == said
-            assert write.call_count == 1
+            assert wire.write.call_count == 1
 
     run(go())
 
@@ -139,12 +139,12 @@ def test_large_messages_and_those_on_a_busy_loop_do_not_wait(run, monkeypatch):
         async with nodes(one, two):
             await until(lambda: one.transport.connected(2))
             stream = one.transport._outgoing[2]
-            with patch.object(stream, "write", wraps=stream.write) as write:
+            with patch.object(stream, "_transport", wraps=stream._transport) as wire:
                 one.transport.send(2, [(5, append(1, 2, transport.MAX_WAITING_BYTES))])
-                assert write.call_count == 1
+                assert wire.write.call_count == 1
                 one.transport.send(2, [(5, append(1, 2))])
                 await asyncio.sleep(0)
-                assert write.call_count == 2
+                assert wire.write.call_count == 2
 
     run(go())
 
@@ -289,7 +289,7 @@ def test_forged_and_replayed_datagrams_are_refused_even_after_the_receiver_resta
 
         async with nodes(one, two) as addresses:
             await until(lambda: two.transport.connected(1) and 2 in one.transport._gates)
-            (recorded,) = two.transport._senders[1].pack(7, beats)
+            (recorded,) = two.transport._senders[1][0].pack(7, beats)
             (forged,) = Sender(b"another", 2, 1).pack(7, beats)
             send_datagrams(addresses[1], forged, b"", b"x" * 2000, recorded, recorded)
             await until(lambda: refused(one) == 4)
@@ -369,12 +369,12 @@ def test_heartbeats_without_a_receiver_are_harmless(run):
         one, two = Node(1), Node(2)
         async with nodes(one, two):
             await until(lambda: one.transport.connected(2))
-            address = one.transport._udp_addresses[2]
+            address = one.transport._senders[2][1]
             await two.transport.close()
             for _ in range(20):
                 one.transport.send_beats(2, 7, [(1, Heartbeat(1, 2, 1, 1, 0))])
                 await asyncio.sleep(0.002)
-            assert one.transport._udp_addresses[2] == address
+            assert one.transport._senders[2][1] == address
             assert not any(task.done() for task in one.transport._tasks)
 
     run(go())
