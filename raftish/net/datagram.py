@@ -77,13 +77,15 @@ class Sender:
 
 
 class Gate:
-    """Verifies the datagrams that were signed with one secret."""
+    """Verifies the datagrams of one `Sender`."""
 
     def __init__(self, secret: bytes, node: int) -> None:
         self._key = heartbeat_key(secret)
         self._node = node
-        self._peers: dict[int, tuple[int, int]] = {}
-        """By node: the highest sequence number, and a bitmap of which of the `WINDOW` before it have arrived."""
+        self._highest = 0
+        """The highest sequence number that has arrived."""
+        self._seen = 0
+        """A bitmap of which of the `WINDOW` numbers before it have arrived."""
 
     def open(self, datagram: bytes) -> tuple[int, int, list[Beat]]:
         """Return (source, incarnation, heartbeats).
@@ -116,14 +118,12 @@ class Gate:
         raise BadMessage(f"a heartbeat of kind {kind}, commit {commit}")
 
     def _admit(self, source: int, sequence: int) -> None:
-        highest, bits = self._peers.get(source, (0, 0))
-        if sequence > highest:
-            ahead = min(sequence - highest, WINDOW + 1)
-            bits = ((bits << 1 | 1) << (ahead - 1)) & ((1 << WINDOW) - 1)
-            highest = sequence
+        if sequence > self._highest:
+            ahead = min(sequence - self._highest, WINDOW + 1)
+            self._seen = ((self._seen << 1 | 1) << (ahead - 1)) & ((1 << WINDOW) - 1)
+            self._highest = sequence
         else:
-            behind = highest - sequence
-            if not 1 <= behind <= WINDOW or bits >> (behind - 1) & 1:
+            behind = self._highest - sequence
+            if not 1 <= behind <= WINDOW or self._seen >> (behind - 1) & 1:
                 raise BadMessage(f"a datagram of node {source} that came before, or too late")
-            bits |= 1 << (behind - 1)
-        self._peers[source] = (highest, bits)
+            self._seen |= 1 << (behind - 1)

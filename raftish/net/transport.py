@@ -112,8 +112,6 @@ class Transport:
         self.random_bytes = random_bytes
         self.limits = limits or TransportLimits()
         self.report = report
-        self.dropped = 0
-        """The number of messages and datagrams that were dropped instead of sent."""
         self.pending_connections = PendingConnections(self.limits.max_pending_connections)
         self.accept_tunnel: Callable[[], asyncio.Protocol | None] = lambda: None
         self._warn = warn
@@ -190,29 +188,22 @@ class Transport:
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
         stream = self._outgoing.get(peer)
         if stream is None:
-            self.dropped += len(messages)
             return
         room = self.limits.max_queued_bytes - stream.queued_bytes
         frames: list[bytes] = []
         for group, message in messages:
             frame = encode(group, message)
-            if len(frame) > room and (frames or stream.queued_bytes):
-                self.dropped += 1
-                continue
-            room -= len(frame)
-            frames.append(frame)
+            if len(frame) <= room or not (frames or stream.queued_bytes):
+                room -= len(frame)
+                frames.append(frame)
         if frames:
             stream.send(frames)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
-        if peer not in self._senders:
-            self.dropped += 1
-            return
-        sender, address = self._senders[peer]
-        for datagram in sender.pack(incarnation, beats):
-            self.dropped += len(self._datagrams) == self._datagrams.maxlen
-            self._datagrams.append((datagram, address))
-        self._datagrams_wait.set()
+        if peer in self._senders:
+            sender, address = self._senders[peer]
+            self._datagrams.extend((datagram, address) for datagram in sender.pack(incarnation, beats))
+            self._datagrams_wait.set()
 
     # Streams.
 
@@ -255,8 +246,8 @@ class Transport:
         """Open the stream for messages to `peer`, and return when it has ended. Raises as `_connect`."""
         async with asyncio.timeout(self.limits.handshake_ms / 1000):
             reader, writer, session_key = await self._connect(peer, address, is_tunnel=False)
-        host, port, *_ = writer.get_extra_info("peername") or address
-        self._senders[peer] = Sender(session_key, self.node, peer), (host, port)
+        if resolved := writer.get_extra_info("peername"):  # None if the stream has ended already
+            self._senders[peer] = Sender(session_key, self.node, peer), resolved[:2]
         stream = self._outgoing[peer] = _Outgoing(writer.transport)
         try:
             await reader.read(1)  # The peer sends nothing after the handshake.
@@ -341,7 +332,6 @@ class Transport:
                 except asyncio_dgram.TransportClosed:
                     return
                 except OSError as error:
-                    self.dropped += 1
                     self.report(f"datagram: {error}")
 
 

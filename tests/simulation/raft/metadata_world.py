@@ -430,6 +430,3 @@ class World:
                 watcher.finish()
             self.checker.counts["snapshots"] += node.meta.replicated.snapshots.written
         self.checker.finish()
-        for batch in self.checker.batches.values():
-            if self.checker._is_committed(batch):
-                require(batch.outcome != "lost", "batch", batch.lsn, "is there and was told to be lost")

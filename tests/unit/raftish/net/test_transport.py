@@ -105,7 +105,6 @@ def test_messages_and_heartbeats_arrive(run):
             assert one.heard.messages == [(5, TimeoutNow(2, 1, 3))]
             await until(lambda: sum(len(b) for _, b in two.heard.beats) == 100)
             assert [beat for _, some in two.heard.beats for beat in some] == beats
-            assert (one.transport.dropped, two.transport.dropped) == (0, 0)
 
     run(go())
 
@@ -156,13 +155,13 @@ def test_restarted_peer_is_reconnected(run):
             await until(lambda: one.transport.connected(2))
             await two.transport.close()
             await until(lambda: not one.transport.connected(2))
-            one.transport.send(2, [(1, append(1, 2))])
-            assert one.transport.dropped == 1
+            one.transport.send(2, [(9, append(1, 2))])
             again = Node(2)
             await again.transport.start(addresses[2], addresses)
             await until(lambda: one.transport.connected(2))
             one.transport.send(2, [(1, append(1, 2))])
             await until(lambda: again.heard.messages)
+            assert again.heard.messages == [(1, append(1, 2))]
             await again.transport.close()
 
     run(go())
@@ -265,8 +264,7 @@ def test_messages_to_a_stalled_peer_are_dropped_without_blocking(run):
         for _ in range(400):
             one.transport.send(2, [(1, append(1, 2, 100_000))] * 2)
         await asyncio.sleep(0)
-        assert one.transport.dropped > 100
-        assert one.transport._outgoing[2].queued_bytes <= 1 << 20
+        assert 0 < one.transport._outgoing[2].queued_bytes <= 1 << 20
         await one.transport.close()
         server.close()
 
