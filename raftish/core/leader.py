@@ -17,13 +17,15 @@ from typing import Any
 from raftish.core import membership as members
 from raftish.core.barriers import PendingBarriers
 from raftish.core.entries import PAYLOAD, Entry, Kind
-from raftish.core.membership import Change, ChangeRefused, Membership, Step
+from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.messages import (
     NO_ROUND,
     AppendRequest,
     AppendResponse,
     BarrierRequest,
     BarrierResponse,
+    CatchUpRequest,
+    CatchUpResponse,
     Heartbeat,
     HeartbeatResponse,
     SnapshotRequest,
@@ -161,17 +163,16 @@ class Leadership:
     def _own_match(self) -> int:
         return self._log.durable_index
 
-    def advance_commit(self) -> bool:
-        """Advance the commit index if a majority allows it. Returns whether it moved."""
+    def advance_commit(self) -> None:
+        """Advance the commit index if a majority allows it."""
         matches = {node: progress.match for node, progress in self.progress.items()}
         matches[self._id] = self._own_match()
         index = self._raft.memberships.current.majority_of(matches, 0)
         if index <= self._raft.commit or not self._may_count(index):
-            return False
+            return
         self._raft.commit_to(index)
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
-        return True
 
     # fault point: raft.may-commit-by-counting
     def _may_count(self, index: int) -> bool:
@@ -210,6 +211,12 @@ class Leadership:
         if progress is not None:
             progress.barrier_round = max(progress.barrier_round, message.round)
             progress.written = max(progress.written, message.written)
+
+    def on_catch_up_request(self, message: CatchUpRequest) -> None:
+        last_index = self._log.last_index
+        self._raft.send(
+            CatchUpResponse(self._id, message.source, self._term, message.incarnation, last_index)
+        )
 
     # Check-quorum and barriers.
 
@@ -413,5 +420,5 @@ class Leadership:
         term = self._log.term_at(index)
         assert term is not None
         progress.needs_snapshot(raft.now_ms)
-        known: Membership = raft.memberships.committed(raft.commit)
+        known = raft.memberships.committed(raft.commit)
         raft.send(SnapshotRequest(self._id, node, raft.term, index, term, known, raft.loss_term))

@@ -40,15 +40,21 @@ class RaftLog:
         """Wrap `view`, all of whose entries must be durable."""
         self._view = view
         self._tail: list[Entry] = []
-        self._tail_first = view.last_index + 1
-        self._submitted_index = self.durable_index = view.last_index
         self._writes: deque[list[int]] = deque()
         """[seq, last index] of each write that the driver has not yet reported durable, oldest first."""
+        self.restart()
+
+    def restart(self) -> None:
+        """Start from the driver's log, also after the driver has durably replaced it."""
+        index = self._view.last_index
+        self._tail.clear()
+        self._tail_first = index + 1
+        self._writes.clear()
         self._truncate_from: int | None = None
         self.has_unwritten = False
         """Whether the log has changed since `take_unwritten`."""
-        self.last_index = view.last_index
-        self.last_term = view.term_at(view.last_index) or 0
+        self.last_index = self._submitted_index = self.durable_index = index
+        self.last_term = self._view.term_at(index) or 0
 
     @property
     def first_index(self) -> int:
@@ -131,17 +137,6 @@ class RaftLog:
         self.last_term = self.term_at(last) or 0
         self.last_index = last
 
-    def restart(self) -> None:
-        """Reset the tail after the driver has durably replaced its log."""
-        index = self._view.last_index
-        self._tail.clear()
-        self._tail_first = index + 1
-        self._writes.clear()
-        self._truncate_from = None
-        self.has_unwritten = False
-        self.last_index = self._submitted_index = self.durable_index = index
-        self.last_term = self._view.term_at(index) or 0
-
     # Writes.
 
     def take_for_driver(self) -> list[Entry]:
@@ -153,11 +148,9 @@ class RaftLog:
     def take_unwritten(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
         """Return (truncate from, entries to append) for the driver to write as output `seq`."""
         truncate_from, self._truncate_from = self._truncate_from, None
-        entries = tuple(self._tail[self._submitted_index + 1 - self._tail_first :])
-        self._submitted_index = self.last_index
         self.has_unwritten = False
         self._writes.append([seq, self.last_index])
-        return truncate_from, entries
+        return truncate_from, tuple(self.take_for_driver())
 
     def persisted(self, seq: int) -> None:
         """Record that all writes up to `seq` are durable and readable from the driver's log."""

@@ -38,10 +38,9 @@ class Progress:
         self.flush_requested = 0
         """The follower was asked to flush the log up to here."""
         self.sent_commit = 0
-        self.probe_pending = False
-        """In PROBE: a probe is outstanding."""
         self._moved_ms = now_ms
         self._probe: tuple[int, int] | None = None
+        """In PROBE: (last index, bytes) of the outstanding probe."""
         self._inflight: deque[tuple[int, int]] = deque()
         """(last index, bytes) of each append."""
         self.inflight_bytes = 0
@@ -61,12 +60,11 @@ class Progress:
                 len(self._inflight) < self._config.max_inflight_messages
                 and self.inflight_bytes < self._config.max_inflight_bytes
             )
-        return self.stage is Stage.PROBE and not self.probe_pending
+        return self.stage is Stage.PROBE and self._probe is None
 
     def sent(self, last_index: int, size_bytes: int, now_ms: float) -> None:
         """Record that the entries up to `last_index` were sent."""
         if self.stage is Stage.PROBE:
-            self.probe_pending = True
             self._probe = (last_index, size_bytes)
             self._moved_ms = now_ms
             return
@@ -94,14 +92,12 @@ class Progress:
         self.next = max(self.next, self.match + 1)
         return advanced
 
-    def refused(self, prev_index: int, next_index: int, now_ms: float) -> bool:
-        """Handle a rejection of `prev_index`. Returns False if the rejection is stale."""
+    def refused(self, prev_index: int, next_index: int, now_ms: float) -> None:
+        """Handle a rejection of `prev_index`, unless it is stale."""
         if self.stage is Stage.SNAPSHOT or prev_index <= self.match:
-            return False
-        if self.stage is Stage.PROBE and prev_index != self.next - 1:
-            return False
-        self._enter(Stage.PROBE, max(self.match + 1, min(next_index, prev_index)), now_ms)
-        return True
+            return
+        if self.stage is Stage.REPLICATE or prev_index == self.next - 1:
+            self._enter(Stage.PROBE, max(self.match + 1, min(next_index, prev_index)), now_ms)
 
     def needs_snapshot(self, now_ms: float) -> None:
         self._enter(Stage.SNAPSHOT, self.next, now_ms)
@@ -112,7 +108,7 @@ class Progress:
             return False
         if self._inflight:
             self._enter(Stage.PROBE, self.match + 1, now_ms)
-        elif self.probe_pending or self.stage is Stage.SNAPSHOT:
+        elif self._probe is not None or self.stage is Stage.SNAPSHOT:
             # Keep `next`: `match` is 0 in a new term, and a timeout says nothing about the follower's log.
             self._enter(Stage.PROBE, self.next, now_ms)
         else:
@@ -122,7 +118,6 @@ class Progress:
     def _enter(self, stage: Stage, next_index: int, now_ms: float) -> None:
         self.stage = stage
         self.next = next_index
-        self.probe_pending = False
         self._probe = None
         self._moved_ms = now_ms
         self._inflight.clear()

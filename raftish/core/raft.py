@@ -84,6 +84,11 @@ class Proposed(NamedTuple):
     last: int
 
 
+def _if_leading(handler: Callable[[Leadership, Any], None]) -> Callable[[Raft, Any], None]:
+    """Wrap the handler of a message that only a leader processes."""
+    return lambda raft, message: handler(raft.leadership, message) if raft.leadership is not None else None
+
+
 class Raft:
     """One replica of a Raft group. All times are milliseconds of the node's monotonic clock."""
 
@@ -676,38 +681,17 @@ class Raft:
     def _on_catch_up_response(self, message: CatchUpResponse) -> None:
         self.suspicion.on_catch_up_response(message)
 
-    # Leading.
-
-    def _on_append_response(self, message: AppendResponse) -> None:
-        if self.leadership is not None:
-            self.leadership.on_append_response(message)
-
-    def _on_heartbeat_response(self, message: HeartbeatResponse) -> None:
-        if self.leadership is not None:
-            self.leadership.on_heartbeat_response(message)
-
-    def _on_barrier_response(self, message: BarrierResponse) -> None:
-        if self.leadership is not None:
-            self.leadership.on_barrier_response(message)
-
-    def _on_catch_up_request(self, message: CatchUpRequest) -> None:
-        if self.leadership is not None:
-            last_index = self.log.last_index
-            self.send(
-                CatchUpResponse(self.node_id, message.source, self.term, message.incarnation, last_index)
-            )
-
     _HANDLERS: Final[Mapping[type[Any], Callable[[Raft, Any], None]]] = {
         VoteRequest: _on_vote_request,
         VoteResponse: _on_vote_response,
         AppendRequest: _on_append_request,
-        AppendResponse: _on_append_response,
+        AppendResponse: _if_leading(Leadership.on_append_response),
         Heartbeat: _on_heartbeat,
-        HeartbeatResponse: _on_heartbeat_response,
+        HeartbeatResponse: _if_leading(Leadership.on_heartbeat_response),
         SnapshotRequest: _on_snapshot_request,
         BarrierRequest: _on_barrier_request,
-        BarrierResponse: _on_barrier_response,
-        CatchUpRequest: _on_catch_up_request,
+        BarrierResponse: _if_leading(Leadership.on_barrier_response),
+        CatchUpRequest: _if_leading(Leadership.on_catch_up_request),
         CatchUpResponse: _on_catch_up_response,
         TimeoutNow: _on_timeout_now,
     }
