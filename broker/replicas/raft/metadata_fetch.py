@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
@@ -30,16 +31,13 @@ KEEP_OPEN_MS: Final = 30_000
 """The source closes a snapshot file after this long without a request."""
 
 
+@dataclass(slots=True)
 class _OpenSnapshot:
     """The snapshot file that one peer is copying."""
 
-    __slots__ = ("file", "lsn", "size", "timer")
-
-    def __init__(self, lsn: int, file: File) -> None:
-        self.lsn = lsn
-        self.file = file
-        self.size = file.size()
-        self.timer: Timer | None = None
+    file: File
+    info: SnapshotInfo
+    timer: Timer
 
 
 class SnapshotSource:
@@ -79,29 +77,29 @@ class SnapshotSource:
         self._close(peer)
         try:
             found = self._snapshots.open_newest()
-            snapshot = _OpenSnapshot(*found) if found is not None else None
+            info = (
+                SnapshotInfo(found[0], found[1].size()) if found is not None else SnapshotInfo(lsn=0, size=0)
+            )
         except OSError as error:
             respond(None)
             self._failed(error)
             return
-        if snapshot is None:
-            respond(SnapshotInfo(lsn=0, size=0))
-            return
-        self._open[peer] = snapshot
-        self._keep_open(peer, snapshot)
-        respond(SnapshotInfo(snapshot.lsn, snapshot.size))
+        if found is not None:
+            self._open[peer] = _OpenSnapshot(found[1], info, self._close_later(peer))
+        respond(info)
 
     def _read_chunk(
         self, peer: int, request: SnapshotChunkRequest, respond: Respond[Chunk], loads: int = 0
     ) -> None:
         snapshot = self._open.get(peer)
-        if snapshot is None or snapshot.lsn != request.lsn:
+        if snapshot is None or snapshot.info.lsn != request.lsn:
             respond(Chunk(None))
             return
-        self._keep_open(peer, snapshot)
+        snapshot.timer.cancel()
+        snapshot.timer = self._close_later(peer)
         read = snapshot.file.pread_cached if loads < MAX_LOADS else snapshot.file.pread
         try:
-            data = bytes(read(self._chunk_bytes, min(request.position, snapshot.size)))
+            data = bytes(read(self._chunk_bytes, min(request.position, snapshot.info.size)))
         except ColdRead as cold:
             cold.load(lambda: self._read_chunk(peer, request, respond, loads + 1))
         except OSError as error:
@@ -110,16 +108,13 @@ class SnapshotSource:
         else:
             respond(Chunk(data))
 
-    def _keep_open(self, peer: int, snapshot: _OpenSnapshot) -> None:
-        if snapshot.timer is not None:
-            snapshot.timer.cancel()
-        snapshot.timer = self._scheduler.call_later(KEEP_OPEN_MS, self._close, peer)
+    def _close_later(self, peer: int) -> Timer:
+        return self._scheduler.call_later(KEEP_OPEN_MS, self._close, peer)
 
     def _close(self, peer: int) -> None:
         snapshot = self._open.pop(peer, None)
         if snapshot is not None:
-            if snapshot.timer is not None:
-                snapshot.timer.cancel()
+            snapshot.timer.cancel()
             snapshot.file.close()
 
 

@@ -49,13 +49,6 @@ class Role(Enum):
     LEADING = "leading"
 
 
-TRANSITIONS: Final = {
-    Role.FOLLOWING: {Role.CATCHING_UP},
-    Role.CATCHING_UP: {Role.LEADING, Role.FOLLOWING},
-    Role.LEADING: {Role.FOLLOWING},
-}
-
-
 class _Proposer:
     """Proposes the store's batches during one term."""
 
@@ -137,7 +130,6 @@ class MetadataGroup:
         Raises:
             OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
         """
-        self.role = Role.FOLLOWING
         self._node_id = node_id
         self._disk = disk
         self._scheduler = scheduler
@@ -164,14 +156,18 @@ class MetadataGroup:
         self._proposer: _Proposer | None = None
         self._is_closed = False
 
-    def join(
-        self, host: Host, hard_state: HardState, first: Membership, number: int = METADATA_GROUP
-    ) -> None:
+    def join(self, host: Host, hard_state: HardState, first: Membership) -> None:
         """Start taking part in Raft. `first` is the initial membership, used if no snapshot has a later one."""
         known = self.known_members(first)
         self._members = known[0]
         # Its heartbeats share the datagrams of the node heartbeats, and keep every node's idea of the controller fresh.
-        self.group = host.add(number, self.log, hard_state, known, self, may_quiesce=False)
+        self.group = host.add(METADATA_GROUP, self.log, hard_state, known, self, may_quiesce=False)
+
+    @property
+    def role(self) -> Role:
+        if self._store is not None:
+            return Role.LEADING
+        return Role.CATCHING_UP if self._leading_term else Role.FOLLOWING
 
     def known_members(self, first: Membership) -> list[tuple[int, Membership]]:
         """Return (index, membership) of the last applied configuration, or else of `first`, and of all later ones."""
@@ -265,7 +261,6 @@ class MetadataGroup:
         if self._leading_term != term:
             self._end_leadership(None)
             self._leading_term = term
-            self._move(Role.CATCHING_UP)
         self._lead_if_caught_up()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
@@ -283,7 +278,6 @@ class MetadataGroup:
     # fault point: metadata.lead-if-caught-up
     def _lead_if_caught_up(self) -> None:
         if self.role is Role.CATCHING_UP and self._applied_term == self._leading_term:
-            self._move(Role.LEADING)
             self._proposer = _Proposer(self.group, self._leading_term)
             self._store = self.replicated.lead(self._proposer)
             self._scheduler.call_soon(self._begin, self._store, self._leading_term)
@@ -293,21 +287,13 @@ class MetadataGroup:
             self._on_lead(store, term)
 
     def _end_leadership(self, leader: int | None) -> None:
+        began = self.role is Role.LEADING
         self._leading_term = 0
         self._store = self._proposer = None
         # This rolls back uncommitted batches. Their writers are told in a later event-loop iteration.
         self.replicated.follow(leader)
-        if self.role is Role.FOLLOWING:
-            return
-        began = self.role is Role.LEADING
-        self._move(Role.FOLLOWING)
         if began:
             self._on_follow()
-
-    def _move(self, role: Role) -> None:
-        if role not in TRANSITIONS[self.role]:
-            raise AssertionError(f"invalid role change from {self.role.name} to {role.name}")
-        self.role = role
 
     # Snapshots.
 

@@ -231,9 +231,8 @@ class FileLog:
     def _put(self, part: _Part, buffers: list[Buffer], start: int, end: int) -> None:
         if end > part.allocated:
             size = -(-(end - part.allocated) // self._step_bytes) * self._step_bytes
-            with contextlib.suppress(
-                OSError
-            ):  # Preallocation only saves time. The write reports a full disk.
+            # Preallocation only saves time. The write reports a full disk.
+            with contextlib.suppress(OSError):
                 part.file.allocate(part.allocated, size)
             part.allocated += size
         if buffers:
