@@ -59,7 +59,7 @@ class Restores:
         self._running: dict[int, TaskScope] = {}
 
     def begin(self, target: Restorable, request: SnapshotRequest, done: Done) -> None:
-        """Queue an installation. `request` and `done` are those of `LogMachine.restore`."""
+        """Queue an installation. `request` and `done` are those of `Machine.restore`."""
         self._waiting.append((target, request, done))
         self._scheduler.call_soon(self._start_next)
 

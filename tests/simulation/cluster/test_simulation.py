@@ -177,13 +177,13 @@ def test_range_is_not_deleted_between_applying_its_record_and_notifying_watchers
     cluster.cut_power(0)
     cluster.start(0)
     member = cluster.members[0]
-    committed = member.metadata.committed
+    committed_to = member.metadata.committed_to
 
-    def and_look(entries):
-        committed(entries)
+    def and_look(index):
+        committed_to(index)
         member.membership.directory.tick()
 
-    member.metadata.committed = and_look
+    member.metadata.committed_to = and_look
     cluster.whole()
     assert len(topic_replicas(member)) == 3
     for writer in writers:

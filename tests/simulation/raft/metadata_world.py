@@ -119,7 +119,7 @@ class Node:
 
     def spy(self):
         meta, checker = self.meta, self.world.checker
-        committed = meta.committed
+        committed_to, reported = meta.committed_to, 0
         restore = meta.replicated.restore
         taken_back = meta.replicated._state.undo
         begin = meta.replicated.snapshots.begin
@@ -133,10 +133,12 @@ class Node:
             self.world.hazard(self, 0.15, 8)
             take_fetched(*args)
 
-        def spied(entries):
-            for entry in entries:
-                checker.committed(self.name, entry)
-            committed(entries)
+        def spied(index):
+            nonlocal reported
+            for one in range(max(reported + 1, meta.log.first_index), index + 1):
+                checker.committed(self.name, *meta.log.entries(one, one, 1))
+            reported = index
+            committed_to(index)
             self.check()
 
         def restored(image):
@@ -149,7 +151,7 @@ class Node:
             checker.counts["taken back"] += len(batches)
             taken_back(batches, *args)
 
-        meta.committed, meta.replicated.restore, meta.replicated._state.undo = spied, restored, undone
+        meta.committed_to, meta.replicated.restore, meta.replicated._state.undo = spied, restored, undone
         meta.replicated.snapshots.begin, meta.replicated.snapshots.take_fetched = begun, taken
 
     def check(self):
