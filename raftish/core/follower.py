@@ -31,6 +31,7 @@ class Following:
     def __init__(self, raft: ReplicaState) -> None:
         self._raft = raft
         self._log = raft.log
+        self._outbox = raft.outbox
         self._verified_index = 0
         """The log is known to match the current leader's up to this index."""
         self._acked_index = 0
@@ -58,7 +59,7 @@ class Following:
         elif log.term_at(prev_index) != message.prev_term:
             hint = log.last_index_within(prev_index, message.prev_term)
             term_there = log.term_at(hint) or 0
-            raft.send_when_durable(
+            self._outbox.send_when_durable(
                 AppendResponse(raft.node_id, message.source, raft.term, False, prev_index, hint, term_there)
             )
             return
@@ -69,7 +70,7 @@ class Following:
         last = prev_index + len(entries)
         self._verify(last)
         if message.flush:
-            raft.outbox.output.flush = True
+            self._outbox.output.flush = True
         raft.commit_to(min(message.commit, last))
 
     def _write(self, entries: Sequence[Entry]) -> None:
@@ -94,7 +95,7 @@ class Following:
         # restart, so those entries match and are durable. In an idle group, this is how a restarted node learns the
         # commit index.
         limit = self._durable_index()
-        if raft.outbox.hard_state.rebuilding:
+        if self._outbox.hard_state.rebuilding:
             # The acknowledgement may have been for the log that was lost.
             limit = min(limit, self._verified_index)
         raft.commit_to(min(message.commit, limit))
@@ -102,13 +103,13 @@ class Following:
             if self.restoring is None:
                 self.quiescence.on_heartbeat(message)
             quiescent = self.quiescence.is_quiescent
-            raft.send_when_durable(
+            self._outbox.send_when_durable(
                 HeartbeatResponse(raft.node_id, message.source, raft.term, message.round, quiescent)
             )
 
     def lacks_acknowledged_entries(self, message: Heartbeat) -> bool:
         """Whether the heartbeat proves that this log has lost durable entries, unless that is already known."""
-        return message.commit > self._log.last_index and not self._raft.outbox.hard_state.rebuilding
+        return message.commit > self._log.last_index and not self._outbox.hard_state.rebuilding
 
     def on_barrier_request(self, barrier_round: int, index: int) -> None:
         if self._barrier is None or barrier_round >= self._barrier[0]:
@@ -120,11 +121,11 @@ class Following:
         if self._barrier is None:
             return
         raft, written = self._raft, self._verified_index
-        if written <= self._reported_written or raft.leader is None or not raft.outbox.hard_state_is_durable:
+        if written <= self._reported_written or raft.leader is None or not self._outbox.hard_state_is_durable:
             return
         barrier_round, index = self._barrier
         self._reported_written = written
-        raft.send(BarrierResponse(raft.node_id, raft.leader, raft.term, barrier_round, written))
+        self._outbox.send(BarrierResponse(raft.node_id, raft.leader, raft.term, barrier_round, written))
         if written >= index:
             self._barrier = None
 
@@ -141,7 +142,7 @@ class Following:
     def acknowledge(self) -> None:
         """Tell the leader how far this log is durable, if a response is due and that index has advanced."""
         raft = self._raft
-        if not self._ack_due or raft.leader in (None, raft.node_id) or not raft.outbox.hard_state_is_durable:
+        if not self._ack_due or raft.leader in (None, raft.node_id) or not self._outbox.hard_state_is_durable:
             return
         assert raft.leader is not None
         index = min(self._verified_index, self._durable_index())
@@ -150,7 +151,7 @@ class Following:
         elif index <= self._acked_index:
             return
         self._acked_index = index
-        raft.send(AppendResponse(raft.node_id, raft.leader, raft.term, True, index, 0, 0))
+        self._outbox.send(AppendResponse(raft.node_id, raft.leader, raft.term, True, index, 0, 0))
 
     # Snapshots.
 
@@ -162,12 +163,12 @@ class Following:
             self._verify(raft.commit)
         elif self._log.term_at(message.index) == message.index_term:
             self._verify(message.index)
-            raft.outbox.output.flush = True
+            self._outbox.output.flush = True
             raft.commit_to(message.index)
         else:
             self.restoring = message
             self.quiescence.end()
-            raft.outbox.output.restore = message
+            self._outbox.output.restore = message
 
     def installed(self, known_members: Iterable[tuple[int, Membership]] | None) -> None:
         request, self.restoring = self.restoring, None

@@ -48,6 +48,7 @@ class Leadership:
     def __init__(self, raft: ReplicaState) -> None:
         self._raft = raft
         self._log = raft.log
+        self._outbox = raft.outbox
         self._config = raft.config
         self._id = raft.node_id
         self._term = raft.term
@@ -98,7 +99,7 @@ class Leadership:
         if self._flush_index == self._log.last_index:
             return False
         self._flush_index = self._log.last_index
-        self._raft.outbox.output.flush = True
+        self._outbox.output.flush = True
         return True
 
     def propose(self, payloads: Sequence[bytes], *, flush: bool = True) -> tuple[int, int]:
@@ -214,7 +215,7 @@ class Leadership:
 
     def on_catch_up_request(self, message: CatchUpRequest) -> None:
         last_index = self._log.last_index
-        self._raft.send(
+        self._outbox.send(
             CatchUpResponse(self._id, message.source, self._term, message.incarnation, last_index)
         )
 
@@ -244,16 +245,14 @@ class Leadership:
         raft = self._raft
         for node, progress in self.progress.items():
             if progress.sent_barrier_round < self._barrier_round and node in raft.membership.voters:
-                raft.send(
+                self._outbox.send(
                     BarrierRequest(self._id, node, raft.term, self._barrier_round, self.barriers.last_index)
                 )
 
     def _complete_barriers(self) -> None:
         confirmed_round = self._confirmed_round()
         if confirmed_round >= self.barriers.first_round and self._has_committed_in_term():
-            self._raft.outbox.output.barriers += self.barriers.complete(
-                self._replicated_index(), confirmed_round
-            )
+            self._outbox.output.barriers += self.barriers.complete(self._replicated_index(), confirmed_round)
 
     # fault point: raft.barrier-replicated-index
     def _replicated_index(self) -> int:
@@ -288,14 +287,14 @@ class Leadership:
             and self._raft.is_leader
             and self.progress[target].match == self._log.last_index
         ):
-            self._raft.send(TimeoutNow(self._id, target, self._raft.term))
+            self._outbox.send(TimeoutNow(self._id, target, self._raft.term))
 
     def leave(self) -> None:
         """Announce that this leader's removal is committed, and make the most up-to-date voter campaign."""
         self.send_all()
         voters = sorted(self._raft.membership.voters)
         best = max(voters, key=lambda voter: self.progress[voter].match)
-        self._raft.send(TimeoutNow(self._id, best, self._raft.term))
+        self._outbox.send(TimeoutNow(self._id, best, self._raft.term))
 
     # Timers and outgoing messages.
 
@@ -343,7 +342,7 @@ class Leadership:
                 commit = min(progress.match, raft.commit)
                 quiesce = self.quiescence.offers(node, self._round)
                 raft.has_offered_quiescence |= quiesce
-                raft.send(Heartbeat(self._id, node, raft.term, self._round, commit, quiesce))
+                self._outbox.send(Heartbeat(self._id, node, raft.term, self._round, commit, quiesce))
 
     def _send_appends(self, node: int, progress: Progress, barrier_round: int) -> None:
         """Send what the follower lacks. The append that reaches the end of the log carries `barrier_round`."""
@@ -378,7 +377,7 @@ class Leadership:
             if commit > progress.sent_commit:
                 # No append carries the new commit index. If this message is lost, the next heartbeat repeats it.
                 progress.sent_commit = commit
-                raft.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
+                self._outbox.send(Heartbeat(self._id, node, raft.term, NO_ROUND, commit))
 
     def _send_append(
         self,
@@ -398,8 +397,8 @@ class Leadership:
             progress.flush_requested = prev_index + len(entries)
         if barrier_round:
             progress.sent_barrier_round = barrier_round
-        state = raft.outbox.hard_state
-        raft.send(
+        state = self._outbox.hard_state
+        self._outbox.send(
             AppendRequest(
                 self._id,
                 node,
@@ -421,4 +420,4 @@ class Leadership:
         assert term is not None
         progress.needs_snapshot(raft.now_ms)
         known = raft.memberships.committed(raft.commit)
-        raft.send(SnapshotRequest(self._id, node, raft.term, index, term, known, raft.loss_term))
+        self._outbox.send(SnapshotRequest(self._id, node, raft.term, index, term, known, raft.loss_term))

@@ -57,6 +57,7 @@ class Outbox:
             self.hard_state_is_durable = False
 
     def send(self, message: Message) -> None:
+        """Send without waiting for a flush."""
         self.output.messages.append(message)
 
     def send_when_durable(self, message: Message) -> None:

@@ -66,7 +66,7 @@ class FollowerQuiescence:
         self._remind_at_ms = raft.now_ms + raft.config.heartbeat_ms
         if raft.leader is None or self._liveness is None or not self._liveness.is_reachable(raft.leader):
             return False
-        raft.send_when_durable(HeartbeatResponse(raft.node_id, raft.leader, raft.term, NO_ROUND))
+        raft.outbox.send_when_durable(HeartbeatResponse(raft.node_id, raft.leader, raft.term, NO_ROUND))
         return True
 
 

@@ -396,13 +396,6 @@ class Raft:
 
     # `ReplicaState`: used by `Leadership`, `Following` and `Suspicion`.
 
-    def send(self, message: Message) -> None:
-        self.outbox.output.messages.append(message)
-
-    def send_when_durable(self, message: Message) -> None:
-        """Send when this node's term and vote are durable."""
-        self.outbox.send_when_durable(message)
-
     def resume_election_timer(self, last_contact_ms: float) -> None:
         self._leader_contact_ms = max(self._leader_contact_ms, last_contact_ms)
         self._timeout_at_ms = self._leader_contact_ms + self.config.election_timeout_ms * (1 + self._jitter())
@@ -506,7 +499,7 @@ class Raft:
     def _request_pre_votes(self) -> None:
         log, suspect = self.log, self.outbox.hard_state.suspect
         for node in self._other_voters():
-            self.send(
+            self.outbox.send(
                 PreVoteRequest(self.node_id, node, self.term + 1, log.last_index, log.last_term, suspect)
             )
 
@@ -517,7 +510,7 @@ class Raft:
         self._arm_timeout()
         log = self.log
         for node in self._other_voters():
-            self.send_when_durable(
+            self.outbox.send_when_durable(
                 VoteRequest(self.node_id, node, self.term, log.last_index, log.last_term, transfer)
             )
 
@@ -578,7 +571,7 @@ class Raft:
             and not self._abstains()
         )
         term = message.term if granted else self.term
-        self.send(PreVoteResponse(self.node_id, message.source, term, granted))
+        self.outbox.send(PreVoteResponse(self.node_id, message.source, term, granted))
 
     def _on_pre_vote_response(self, message: PreVoteResponse) -> None:
         if not message.granted and message.term > self.term:
@@ -604,7 +597,7 @@ class Raft:
         if granted:
             self.outbox.set_hard_state(state._replace(vote=message.source))
             self._arm_timeout()
-        self.send_when_durable(
+        self.outbox.send_when_durable(
             VoteResponse(self.node_id, message.source, self.term, granted, state.suspect, state.loss_term)
         )
 
@@ -623,9 +616,9 @@ class Raft:
     def _on_old_term(self, message: Message) -> None:
         """Tell a stale sender the current term. With pre-vote, it might otherwise never learn it."""
         if isinstance(message, _FROM_LEADER):
-            self.send_when_durable(HeartbeatResponse(self.node_id, message.source, self.term, 0))
+            self.outbox.send_when_durable(HeartbeatResponse(self.node_id, message.source, self.term, 0))
         elif isinstance(message, VoteRequest):
-            self.send_when_durable(VoteResponse(self.node_id, message.source, self.term, False))
+            self.outbox.send_when_durable(VoteResponse(self.node_id, message.source, self.term, False))
 
     def _follow(self, leader: int) -> None:
         if self.role is not Role.FOLLOWER:

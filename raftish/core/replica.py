@@ -8,7 +8,6 @@ from raftish.core.config import Config
 from raftish.core.liveness import NodeLiveness
 from raftish.core.log import RaftLog
 from raftish.core.membership import Membership, Memberships
-from raftish.core.messages import Message
 from raftish.core.outbox import Outbox
 
 
@@ -39,12 +38,6 @@ class ReplicaState(Protocol):
 
     @property
     def is_leader(self) -> bool: ...
-
-    def send(self, message: Message) -> None:
-        """Send without waiting for a flush."""
-
-    def send_when_durable(self, message: Message) -> None:
-        """Send when this node's term and vote are durable."""
 
     def resume_election_timer(self, last_contact_ms: float) -> None:
         """Set the timers as if a heartbeat of the leader had arrived at `last_contact_ms`."""

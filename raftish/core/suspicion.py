@@ -27,7 +27,7 @@ class Suspicion:
         if not state.suspect:
             return
         if self._target is None:
-            raft.send_when_durable(CatchUpRequest(raft.node_id, leader, raft.term, state.incarnation))
+            raft.outbox.send_when_durable(CatchUpRequest(raft.node_id, leader, raft.term, state.incarnation))
         elif self._has_reached(self._target):
             raft.outbox.set_hard_state(state._replace(suspect=False))
 

@@ -157,15 +157,11 @@ class Group:
             or self._deferred_appends > config.max_inflight_messages // 4
         ):
             self.flush_now()
-        else:
-            self._hurry_within(linger_ms)
-
-    def _hurry_within(self, delay_ms: float) -> None:
-        if self._hurry_at_ms is None:
-            self._hurry_at_ms = self._host.now_ms() + delay_ms
+        elif self._hurry_at_ms is None:
+            self._hurry_at_ms = self._host.now_ms() + linger_ms
             if not self._linger_is_timed:
                 self._linger_is_timed = True
-                self._host.scheduler.call_later(delay_ms, self._lingered, self._hurry_at_ms)
+                self._host.scheduler.call_later(linger_ms, self._lingered, self._hurry_at_ms)
 
     def _lingered(self, due_ms: float) -> None:
         """Flush, unless the proposals that set this timer were flushed and the present ones may wait longer."""

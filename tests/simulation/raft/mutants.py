@@ -131,7 +131,7 @@ def follows_the_commit_index_unverified():
     def send(self):
         self._round += 1
         for node in self.progress:
-            self._raft.send(Heartbeat(self._id, node, self._raft.term, self._round, self._raft.commit))
+            self._outbox.send(Heartbeat(self._id, node, self._raft.term, self._round, self._raft.commit))
 
     on_heartbeat = Following.on_heartbeat
     return _both(
