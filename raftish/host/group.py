@@ -358,7 +358,7 @@ class Group:
         if error is not None:
             self.raft.snapshot_failed(now_ms)
         else:
-            self.raft.snapshot_installed(now_ms, self._machine.known_members())
+            self.raft.snapshot_installed(now_ms, self._machine.members_in_log())
             self._applied = self.raft.commit
         self._host.wake(self)
 

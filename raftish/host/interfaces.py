@@ -67,6 +67,6 @@ class Machine(Protocol):
         """Durably replace the log and the state with committed entries that reach at least `request.index`."""
         ...
 
-    def known_members(self) -> Iterable[tuple[int, Membership]] | None:
+    def members_in_log(self) -> Iterable[tuple[int, Membership]] | None:
         """Return the configurations in the restored log, as `Host.add` takes them. None selects the request's."""
         ...

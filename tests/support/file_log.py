@@ -154,7 +154,7 @@ class Texts:
     def restore(self, request, done):
         raise AssertionError("this log is never cut")
 
-    def known_members(self):
+    def members_in_log(self):
         return None
 
 

@@ -270,7 +270,7 @@ class MetadataGroup:
         """
         self._tasks.spawn(self._install_snapshot(request, done))
 
-    def known_members(self) -> None:
+    def members_in_log(self) -> None:
         """The restored log is empty, so the configuration of the request applies."""
 
     # Leading.

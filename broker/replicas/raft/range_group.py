@@ -61,7 +61,7 @@ class RangeGroup:
             number,
             self,
             hard_state,
-            self.known_members(),
+            self.members_in_log(),
             self,
             commit=self.replica.commit_index,
             is_new=is_new,
@@ -69,7 +69,7 @@ class RangeGroup:
         )
         return self.group
 
-    def known_members(self) -> Iterable[tuple[int, Membership]]:
+    def members_in_log(self) -> Iterable[tuple[int, Membership]]:
         return [(index, membership.decode(packed)) for index, packed in self.replica.members_known()]
 
     # The log.

@@ -143,7 +143,7 @@ class RetentionWorld(World):
             ]
         device.base = replica.first_index - 1
         device.base_term = replica.term_at(device.base)
-        device.base_membership = dict(RangeGroup(node.name, replica).known_members())[device.base]
+        device.base_membership = dict(RangeGroup(node.name, replica).members_in_log())[device.base]
         device.entries = found
         return found
 
