@@ -148,9 +148,11 @@ class RaftLog:
     def take_unwritten(self, seq: int) -> tuple[int | None, tuple[Entry, ...]]:
         """Return (truncate from, entries to append) for the driver to write as output `seq`."""
         truncate_from, self._truncate_from = self._truncate_from, None
+        entries = tuple(self._tail[self._submitted_index + 1 - self._tail_first :])
+        self._submitted_index = self.last_index
         self.has_unwritten = False
         self._writes.append([seq, self.last_index])
-        return truncate_from, tuple(self.take_for_driver())
+        return truncate_from, entries
 
     def persisted(self, seq: int) -> None:
         """Record that all writes up to `seq` are durable and readable from the driver's log."""
