@@ -74,7 +74,7 @@ def test_values_round_trip(values: list[Any], snapshot: bool) -> None:
     if snapshot:
         node.snapshot()
     again = node.reopened()
-    again.replicated.committed(1, node.log[1][0], own=False)
+    again.replicated.committed(1, node.log[1], own=False)
     found = dict(again.view.scan(""))
     assert found == expected
     assert repr(found) == repr(expected)  # 1, 1.0 and True compare equal, so compare the reprs
@@ -240,7 +240,7 @@ async def test_snapshot_on_a_real_disk_and_loop(tmp_path: Path) -> None:
     replicated = Replicated.open(disk, "meta", AsyncioScheduler(loop), Options(snapshot_step_records=20))
     for number in range(100):
         lsn = node.apply(Put(f"/i/{number}", number)).lsn
-        replicated.committed(lsn, node.log[lsn][0], own=False)
+        replicated.committed(lsn, node.log[lsn], own=False)
     published = loop.create_future()
     replicated.snapshots.published = published.set_result
     replicated.snapshot(None)
