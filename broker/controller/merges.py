@@ -12,12 +12,14 @@ Placement later removes surplus replicas.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 from broker.metadata import succession
 from broker.metadata.placement import AddReplica, Move, NodeView, RemoveReplica
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, plain
 
 Parents = Mapping[int, RangeRecord]
 """By Raft group id, in partition order."""
@@ -43,10 +45,10 @@ class MergeRecord:
 
     @classmethod
     def of(cls, value: Any) -> MergeRecord:
-        return cls(**{**value, "nodes": tuple(value["nodes"])})
+        return msgspec.convert(value, cls)
 
-    def value(self) -> dict[str, Any]:
-        return {**asdict(self), "nodes": list(self.nodes)}
+    def value(self) -> Any:
+        return plain(self)
 
 
 def choose(parents: Parents, nodes: Collection[NodeView], weight: Callable[[int], int]) -> tuple[int, ...]:

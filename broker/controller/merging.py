@@ -13,7 +13,7 @@ from typing import Final
 from broker.controller import merges
 from broker.controller.merges import MergeRecord, NotNow, PlacementError
 from broker.metadata.placement import Move, NodeView
-from broker.metadata.records import RangeRecord, stored_ranges
+from broker.metadata.records import RangeRecord, overlapping, stored_ranges
 from broker.replicas.topics import RangeTopics
 from storage.io.clock import Scheduler
 from txn import keys
@@ -122,8 +122,7 @@ class Merging:
         named = self._topics.get(topic)
         if named is None or named.id.bytes != merge.topic_id:
             return {}
-        ranges = stored_ranges(self._store, named.groups).items()
-        return {group: one for group, one in ranges if one.first <= merge.last and one.last >= merge.first}
+        return overlapping(stored_ranges(self._store, named.groups), merge.first, merge.last)
 
     # Reconciliation.
 

@@ -18,7 +18,7 @@ from broker.metadata import reassignments, succession
 from broker.metadata.layout_policy import Arranged
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
-from broker.metadata.records import RangeRecord, stored_ranges
+from broker.metadata.records import RangeRecord, overlapping, stored_ranges
 from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from txn import keys
@@ -135,7 +135,7 @@ class Reassigner:
         return [
             reassignments.progress(one, record)
             for one in pending
-            for record in _overlapping(one, ranges).values()
+            for record in overlapping(ranges, one.first, one.last).values()
         ]
 
     def transfer_leadership(self, partition: Partition, node: int) -> None:
@@ -151,7 +151,7 @@ class Reassigner:
             group
             for topic, pending in self._all_pending()
             for one in pending
-            for group in _overlapping(one, self._committed_ranges(topic))
+            for group in overlapping(self._committed_ranges(topic), one.first, one.last)
         }
 
     # Records.
@@ -198,7 +198,7 @@ class Reassigner:
         remaining = []
         split_at: set[int] = set()
         for one in pending:
-            mine = _overlapping(one, ranges)
+            mine = overlapping(ranges, one.first, one.last)
             label = f"{topic.name}: the reassignment of partitions {one.first}-{one.last}"
             # Placement works from the committed records, so it must not get a range back before they are final.
             if all(
@@ -209,7 +209,7 @@ class Reassigner:
             elif gone := set(one.target.replicas) - members:
                 log.warning("%s is cancelled, because node %d has been removed", label, min(gone))
                 if members.issuperset(one.original.replicas):
-                    remaining.append(one._replace(target=one.original))
+                    remaining.append(replace(one, target=one.original))
             else:
                 remaining.append(one)
                 self._cancel_merge(topic, one)
@@ -252,14 +252,6 @@ class Reassigner:
         self._splitting.discard(topic.name)
         if isinstance(result, KafkaError):
             log.warning("%s: a reassignment is waiting for a split: %s", topic.name, result.message)
-
-
-def _overlapping(one: Reassignment, ranges: dict[int, RangeRecord]) -> dict[int, RangeRecord]:
-    return {
-        group: record
-        for group, record in ranges.items()
-        if record.first <= one.last and one.first <= record.last
-    }
 
 
 def _write(topic: ReplicatedTopic, pending: Sequence[Reassignment]) -> Op:

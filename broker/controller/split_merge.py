@@ -20,7 +20,7 @@ from broker.controller.merges import NotNow
 from broker.controller.merging import Merging
 from broker.metadata import succession
 from broker.metadata.layout_policy import Arranged
-from broker.metadata.records import RangeRecord, stored_range, stored_ranges
+from broker.metadata.records import RangeRecord, overlapping, stored_range, stored_ranges
 from broker.metadata.storage_errors import storage_error
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.raft.term_tasks import TermTasks
@@ -195,9 +195,7 @@ class SplitMergeController:
         ranges = stored_ranges(self._store, topic.groups)
         if not ranges:
             return None  # the topic is being deleted
-        parents = {
-            group: record for group, record in ranges.items() if record.first <= last and record.last >= first
-        }
+        parents = overlapping(ranges, first, last)
         records = list(parents.values())
         if not all(succession.is_at_rest(record) for record in records):
             return None

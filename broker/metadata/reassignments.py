@@ -7,14 +7,17 @@ All new replicas become voters before any old one is removed. A cancellation is 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from itertools import groupby
 from typing import Any, NamedTuple
+
+import msgspec
 
 from broker.metadata import succession
 from broker.metadata.cluster_view import range_name
 from broker.metadata.moves import has_majority
 from broker.metadata.placement import AddReplica, Move, RemoveReplica
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, plain
 
 Targets = Mapping[int, tuple[int, ...] | None]
 """The requested replicas by partition index. None cancels the partition's reassignment."""
@@ -22,7 +25,8 @@ Targets = Mapping[int, tuple[int, ...] | None]
 _REASON = "its partitions were reassigned"
 
 
-class ReplicaSet(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class ReplicaSet:
     """Where a range lives. The fields are those of `RangeRecord`."""
 
     replicas: tuple[int, ...]
@@ -34,7 +38,8 @@ class ReplicaSet(NamedTuple):
         return cls(record.replicas, record.factor, record.assigned)
 
 
-class Reassignment(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Reassignment:
     """Partitions `first` to `last` move to `target`. They were on `original` before the first request."""
 
     first: int
@@ -53,28 +58,14 @@ class Progress(NamedTuple):
     removing: tuple[int, ...]
 
 
-def encode(topic_id: bytes, pending: Iterable[Reassignment]) -> dict[str, Any]:
+def encode(topic_id: bytes, pending: Sequence[Reassignment]) -> dict[str, Any]:
     """Return the value of the topic's `/reassignment/` record. The field names are part of the storage format."""
-
-    def plain(one: ReplicaSet) -> dict[str, Any]:
-        return one._asdict() | {"replicas": list(one.replicas)}
-
-    spans = [
-        one._asdict() | {"target": plain(one.target), "original": plain(one.original)} for one in pending
-    ]
-    return {"topic_id": topic_id, "spans": spans}
+    return {"topic_id": topic_id, "spans": plain(pending)}
 
 
 def decode(value: Any) -> list[Reassignment]:
     """Return the reassignments of a `/reassignment/` record, in partition order."""
-
-    def replica_set(one: Any) -> ReplicaSet:
-        return ReplicaSet(tuple(one["replicas"]), one["factor"], one["assigned"])
-
-    return [
-        Reassignment(one["first"], one["last"], replica_set(one["target"]), replica_set(one["original"]))
-        for one in value["spans"]
-    ]
+    return msgspec.convert(value["spans"], list[Reassignment])
 
 
 def requested(
@@ -97,27 +88,21 @@ def requested(
     for group, record in ranges.items():
         current = ReplicaSet.of(record)
         is_stable = succession.is_at_rest(record) and current.factor == len(current.replicas)
-        runs: list[list[Any]] = []  # the fields of a Reassignment, whose `last` still grows
-        for index in range(record.first, record.last + 1):
-            old = before.get(index)
-            if index not in targets:
-                if old is None:
-                    continue
-                change = old.target, old.original
-            elif (replicas := targets[index]) is None:
-                if old is None:
-                    continue
-                change = old.original, old.original
+        changes: dict[int, tuple[ReplicaSet, ReplicaSet]] = {}
+        indexes = range(record.first, record.last + 1)
+        for index in indexes:
+            old, replicas = before.get(index), targets.get(index)
+            if replicas is None:
+                if old is not None:
+                    changes[index] = old.original if index in targets else old.target, old.original
             elif old is None and is_stable and replicas == current.replicas:
                 staying.add(group)
-                continue
             else:
-                change = ReplicaSet(replicas, len(replicas), True), old.original if old else current
-            if runs and runs[-1][1:] == [index - 1, *change]:
-                runs[-1][1] = index
-            else:
-                runs.append([index, index, *change])
-        found += map(Reassignment._make, runs)
+                changes[index] = ReplicaSet(replicas, len(replicas), True), old.original if old else current
+        for change, alike in groupby(indexes, changes.get):
+            if change is not None:
+                run = list(alike)
+                found.append(Reassignment(run[0], run[-1], *change))
     return found, staying
 
 

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass
 from typing import Any, Final
 from uuid import UUID
 
+import msgspec
+
 from broker.config.topic_names import SHARDS_TOPIC
+from broker.metadata.cluster_view import range_name
 from raftish.core import membership
 from raftish.core.membership import Membership
 from txn import keys
@@ -61,10 +64,10 @@ class RangeRecord:
 
     @classmethod
     def of(cls, value: Any) -> RangeRecord:
-        return cls(**{key: _frozen(one) for key, one in value.items()})
+        return msgspec.convert(value, cls)
 
     def value(self) -> dict[str, Any]:
-        value = {key: _plain(one) for key, one in asdict(self).items()}
+        value: dict[str, Any] = plain(self)
         if not self.start_offsets:
             del value["start_offsets"]  # Only the ranges of restored topics have them.
         return value
@@ -73,6 +76,11 @@ class RangeRecord:
         """Sort nodes as `replicas` lists them, which is the order that clients see. Others come last."""
         known = tuple(node for node in self.replicas if node in nodes)
         return known + tuple(node for node in nodes if node not in known)
+
+    @property
+    def name(self) -> str:
+        """The range's name, as operators see it."""
+        return range_name(self.topic, self.first, self.last)
 
     @property
     def goal(self) -> tuple[int, ...]:
@@ -119,12 +127,14 @@ def stored_ranges(store: MetaStore, groups: Iterable[tuple[int, int]]) -> dict[i
     return {group: record for group, _ in groups if (record := stored_range(store, group)) is not None}
 
 
-def _frozen(value: Any) -> Any:
-    return tuple(_frozen(one) for one in value) if isinstance(value, list | tuple) else value
+def overlapping(ranges: Mapping[int, RangeRecord], first: int, last: int) -> dict[int, RangeRecord]:
+    """Return those of a topic's `ranges` that hold any of the partitions `first` to `last`."""
+    return {group: one for group, one in ranges.items() if one.first <= last and first <= one.last}
 
 
-def _plain(value: Any) -> Any:
-    return [_plain(one) for one in value] if isinstance(value, list | tuple) else value
+def plain(value: object) -> Any:
+    """Return dataclasses as dicts and tuples as lists, which is how other nodes read them from the metadata log."""
+    return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
 
 def first_segment(group: int) -> int:

@@ -14,7 +14,7 @@ from dataclasses import replace
 from itertools import pairwise
 from typing import Final
 
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, overlapping
 from broker.peers.ranges import LeaderStatus
 from storage.log.transactions import within
 from storage.segment.payloads import LossTerms
@@ -89,7 +89,7 @@ def succeeded(
     base_term = max(leader_statuses[group].term for group in ordered) + EPOCHS_BETWEEN
     children: dict[int, RangeRecord] = {}
     for child, first, last in parents[ordered[0]].becomes:
-        mine = [group for group in ordered if parents[group].first <= last and parents[group].last >= first]
+        mine = list(overlapping(retired, first, last))
         leader = leader_statuses[mine[0]].leader
         like = parents[mine[0]]
         if like.holds_shards:

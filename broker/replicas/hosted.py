@@ -7,7 +7,6 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Final
 
-from broker.metadata.cluster_view import range_name
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
@@ -84,7 +83,7 @@ class HostedReplica:
     @property
     def name(self) -> str:
         """The range's name, as operators see it."""
-        return range_name(self.record.topic, self.record.first, self.record.last)
+        return self.record.name
 
     @property
     def has_failed(self) -> bool:

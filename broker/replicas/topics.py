@@ -175,7 +175,7 @@ class RangeTopics:
         """Return whether this object already reflects all topics and ranges in `store`."""
         records = [(key[len(keys.TOPICS) :], record.value) for key, record in store.scan(keys.TOPICS)]
         told = {keys.replicated_range(group): one.retired for group, one in self.ranges.items()}
-        if {key: RangeRecord.of(one.value).retired for key, one in store.scan(keys.RANGES)} != told:
+        if {key: one.value.get("retired", False) for key, one in store.scan(keys.RANGES)} != told:
             return False
         return len(records) == len(self) and all(
             (topic := self.get(name)) is not None

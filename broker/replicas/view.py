@@ -19,7 +19,6 @@ from broker.metadata.cluster_view import (
     QuorumMember,
     RangeStatus,
     ReplicaWait,
-    range_name,
 )
 from broker.metadata.leaders import Leaders
 from broker.metadata.read_replica import Replica
@@ -466,7 +465,7 @@ class RangesView:
             if hosted.range.group is not None:
                 lag = self._lag(hosted.range.group)
         return RangeStatus(
-            range_name(record.topic, record.first, record.last),
+            record.name,
             known.replicas,
             known.leader,
             known.epoch,
