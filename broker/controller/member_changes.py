@@ -24,8 +24,9 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from broker.controller.node_join import NodeJoin
-from broker.metadata.moves import has_majority, may_hold
+from broker.metadata.moves import may_hold
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
+from broker.metadata.placement import has_majority
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import JoinOffer, NodeRemoved
 from broker.replicas.raft.peer_directory import PeerDirectory

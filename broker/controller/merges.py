@@ -18,7 +18,8 @@ from typing import Any
 import msgspec
 
 from broker.metadata import succession
-from broker.metadata.placement import AddReplica, Move, NodeView, RemoveReplica
+from broker.metadata.moves import next_move
+from broker.metadata.placement import Move, NodeView
 from broker.metadata.records import RangeRecord, plain
 
 Parents = Mapping[int, RangeRecord]
@@ -119,7 +120,7 @@ def next_moves(
     found: list[tuple[int, Move]] = []
     begun = 0
     for group, one in parents.items():
-        move = _going_back(one, up) if one.target else _next_move(merge, one, up)
+        move = _next_move(merge, one, up)
         if move is None or (not one.target and begun >= room):
             continue
         begun += not one.target
@@ -127,31 +128,13 @@ def next_moves(
     return found
 
 
-def _going_back(one: RangeRecord, up: Collection[int]) -> Move | None:
-    """Cancel the addition of a replica on a node that is down. It starts again if the node returns."""
-    for node in one.target:
-        if node not in one.replicas and node not in up:
-            return RemoveReplica(_name(one), node, f"node {node} is away, and was only catching up")
-    return None
-
-
 # fault point: merge.next-move
 def _next_move(merge: MergeRecord, one: RangeRecord, up: Collection[int]) -> Move | None:
+    # One new replica at a time, and a surplus one goes before the next comes.
     missing = [node for node in merge.nodes if node not in one.replicas]
-    extra = sorted((node for node in one.replicas if node not in merge.nodes), key=lambda node: node in up)
-    why = f"for the merge of {merge.first}-{merge.last}"
-    if missing and len(one.replicas) <= len(merge.nodes):
-        is_free = missing[0] in up and missing[0] not in one.left
-        return AddReplica(_name(one), missing[0], why) if is_free else None
-    for node in extra:
-        rest = [other for other in one.replicas if other != node]
-        if sum(other in up for other in rest) > len(rest) // 2:
-            return RemoveReplica(_name(one), node, why)
-    return None
-
-
-def _name(one: RangeRecord) -> str:
-    return f"{one.topic} {one.first}-{one.last}"
+    later = missing if len(one.replicas) > len(merge.nodes) else missing[1:]
+    nodes = [node for node in merge.nodes if node in one.target or node not in later]
+    return next_move(one, nodes, up, f"for the merge of {merge.first}-{merge.last}")
 
 
 def progress(merge: MergeRecord, parents: Parents) -> str:

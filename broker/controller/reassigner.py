@@ -16,6 +16,7 @@ from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
 from broker.controller.split_merge import SplitMergeController
 from broker.metadata import reassignments, succession
 from broker.metadata.layout_policy import Arranged
+from broker.metadata.moves import next_move
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
 from broker.metadata.records import RangeRecord, overlapping, stored_ranges
@@ -233,7 +234,7 @@ class Reassigner:
             self._store.apply([Put(keys.replicated_range(group), completed.value())])
             return set()
         # A move that is running must end, or be cancelled if its node is down, before the range can be split.
-        move = reassignments.next_move(record, record.goal if edges else one.target.replicas, up)
+        move = next_move(record, record.goal if edges else one.target.replicas, up, "it was reassigned")
         if move is not None and (record.target or self._free_moves > 0):
             self._free_moves -= not record.target
             log.info("%s", move)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from broker.metadata.placement import AddReplica, Move, RemoveReplica
+from broker.metadata.placement import AddReplica, Move, RemoveReplica, has_majority
 from broker.metadata.records import RangeRecord
 from raftish.core.membership import Change, Membership, Step
 
@@ -45,6 +45,25 @@ def forgotten(record: RangeRecord, step: int, *, is_whole: bool) -> RangeRecord 
     if not set(record.left) <= set(record.dropped):
         return None
     return replace(record, left=(), dropped=())
+
+
+def next_move(record: RangeRecord, nodes: Collection[int], up: Collection[int], reason: str) -> Move | None:
+    """Return the range's next move towards `nodes`, or None if it has to wait. Replicas are added first."""
+    if record.target:
+        for node in record.target:
+            if node not in record.replicas and (node not in nodes or node not in up):
+                return RemoveReplica(
+                    record.name, node, "it was only catching up, and is down or no longer wanted"
+                )
+        return None
+    missing = [node for node in nodes if node not in record.replicas]
+    if missing:
+        free = [node for node in missing if node in up and node not in record.left]
+        return AddReplica(record.name, free[0], reason) if free else None
+    for node in sorted(set(record.replicas).difference(nodes), key=lambda node: (node in up, node)):
+        if has_majority([other for other in record.replicas if other != node], up):
+            return RemoveReplica(record.name, node, reason)
+    return None
 
 
 def ordered(record: RangeRecord, move: Move) -> RangeRecord | None:
@@ -94,7 +113,3 @@ def next_change(goal: Collection[int], members: Membership) -> Change | None:
 
 def is_done(goal: Collection[int], committed: Membership) -> bool:
     return committed.voters == set(goal) and not committed.learners
-
-
-def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
-    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)

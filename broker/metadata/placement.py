@@ -18,7 +18,7 @@ replicas.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
@@ -194,7 +194,7 @@ def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> t
             chosen.append(best)
             left.remove(best)
     up = {node.id for node in nodes if node.state == "up"}
-    if len(chosen) < replication_factor or not _majority(chosen, up):
+    if len(chosen) < replication_factor or not has_majority(chosen, up):
         raise PlacementError(
             f"{replication_factor} replicas are asked for; of {len(nodes)} nodes {len(up)} are up and not draining"
         )
@@ -208,9 +208,8 @@ def decide(nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Polic
     return Plan(others.moves + of_shards.moves, others.waiting + of_shards.waiting)
 
 
-def _majority(replicas: Iterable[int], up: set[int]) -> bool:
-    members = tuple(replicas)
-    return sum(node in up for node in members) > len(members) // 2
+def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
+    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)
 
 
 class _Decision:
@@ -385,7 +384,7 @@ class _Decision:
         if one.learners or one.is_moving:
             return
         # The range has a surplus replica. Remove the one whose removal lowers the total cost most.
-        choices = [node for node in one.replicas if _majority(_less(one.replicas, node), self.up)]
+        choices = [node for node in one.replicas if has_majority(_less(one.replicas, node), self.up)]
         if not choices:
             self.waiting.append(
                 f"{one.name}: has too many replicas, but removing one would leave no majority"
@@ -458,7 +457,7 @@ class _Decision:
         """Handle a range for which no node is free: only a leaving node's replica is removed."""
         for node in lost:
             rest = _less(one.replicas, node)
-            if self._leaving(node) and node != one.leader and _majority(rest, self.up):
+            if self._leaving(node) and node != one.leader and has_majority(rest, self.up):
                 return RemoveReplica(
                     one.name, node, f"{self._why_not(node)}, and no other node can take its place"
                 )

@@ -14,15 +14,10 @@ from typing import Any, NamedTuple
 import msgspec
 
 from broker.metadata import succession
-from broker.metadata.cluster_view import range_name
-from broker.metadata.moves import has_majority
-from broker.metadata.placement import AddReplica, Move, RemoveReplica
 from broker.metadata.records import RangeRecord, plain
 
 Targets = Mapping[int, tuple[int, ...] | None]
 """The requested replicas by partition index. None cancels the partition's reassignment."""
-
-_REASON = "its partitions were reassigned"
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,24 +121,6 @@ def completed(record: RangeRecord, target: ReplicaSet) -> RangeRecord | None:
     if not succession.is_at_rest(record) or set(record.replicas) != set(target.replicas):
         return None
     return replace(record, replicas=target.replicas, wanted=target.factor, assigned=target.assigned)
-
-
-def next_move(record: RangeRecord, target: Collection[int], up: Collection[int]) -> Move | None:
-    """Return the range's next replica move towards `target`, or None if it has to wait."""
-    name = range_name(record.topic, record.first, record.last)
-    if record.target:
-        for node in record.target:
-            if node not in record.replicas and (node not in target or node not in up):
-                return RemoveReplica(name, node, "it was only catching up, and is down or no longer wanted")
-        return None
-    missing = [node for node in target if node not in record.replicas]
-    if missing:
-        free = [node for node in missing if node in up and node not in record.left]
-        return AddReplica(name, free[0], _REASON) if free else None
-    for node in sorted(set(record.replicas).difference(target), key=lambda node: (node in up, node)):
-        if has_majority([other for other in record.replicas if other != node], up):
-            return RemoveReplica(name, node, _REASON)
-    return None
 
 
 def progress(one: Reassignment, record: RangeRecord) -> Progress:

@@ -16,7 +16,8 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.moves import has_majority, is_done, next_change
+from broker.metadata.moves import is_done, next_change
+from broker.metadata.placement import has_majority
 from broker.peers.ranges import MembershipQuery, NotAMember
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.leadership_transfer import best_target

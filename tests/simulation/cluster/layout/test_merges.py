@@ -242,6 +242,8 @@ def test_planted_rebalancing_during_a_merge_is_detected():
 
 def test_planted_removal_before_addition_is_detected():
     def mutant(merge, record, up):
+        if record.target:
+            return None
         for node in record.replicas:
             if node not in merge.nodes and len(record.replicas) > 1:
                 return RemoveReplica("", node, "")
