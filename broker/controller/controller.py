@@ -21,6 +21,7 @@ from broker.controller.reassigner import Reassigner
 from broker.controller.shard_ranges import ShardRanges
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
+from broker.controller.writes import Done, commit, storage_error
 from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
 from broker.metadata.node_registry import NodeRegistry, views
@@ -35,7 +36,6 @@ from raftish.net.rpc import Respond
 from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
-from txn.core.identities import unavailable
 from txn.store import Conflict, Delete, InvalidOperation, MetaStore, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 
@@ -193,50 +193,35 @@ class Controller:
             raise KafkaError(ErrorCode.invalid_request, f"broker {name!r} is not a member of this cluster")
         return Level.BROKER, record_of(Level.BROKER, node)
 
-    def configure(
-        self,
-        level: Level,
-        record_key: str,
-        values: dict[str, str],
-        done: Callable[[KafkaError | None], None],
-    ) -> None:
+    def configure(self, level: Level, record_key: str, values: dict[str, str], done: Done) -> None:
         """Store settings and call `done` when they are durable. Each node applies them when it sees the record."""
-        try:
-            lsn = self.store.apply([Put(record_key, values)]).lsn
-        except StoreFailed as failure:
-            done(unavailable(failure))
-            return
+        commit(self.store, "the broker settings", lambda: [Put(record_key, values)], done)
         if record_key == record_of(level, self.config.node_id):
-            self.settings.stored(level, values)  # a change at the other level must not contradict this one
-        self.store.when_durable(lsn, lambda error: done(unavailable(error) if error is not None else None))
+            # A change at the other level must not contradict this one.
+            self.settings.stored(level, self.stored_settings(record_key))
 
     def stored_settings(self, record_key: str) -> dict[str, str]:
         """Return the stored settings, including writes that are not durable yet, as the base for the next change."""
         record = self.store.get(record_key)
         return dict(record.value) if record is not None else {}
 
-    def configure_group(
-        self, group_id: str, values: dict[str, str], done: Callable[[KafkaError | None], None]
-    ) -> None:
+    def configure_group(self, group_id: str, values: dict[str, str], done: Done) -> None:
         """Replace a consumer group's settings with validated `values`. They apply from each member's next heartbeat.
 
         Args:
             done: Called when the settings are durable, or with POLICY_VIOLATION if `limits.groups` other groups have
                 settings, or INVALID_REQUEST if the id is too long.
         """
-        key, limit = keys.group_config(group_id), self.config.limits.groups
+        key, limit, what = keys.group_config(group_id), self.config.limits.groups, "the group's settings"
         if values and self.store.get(key) is None and self.store.count(keys.GROUP_CONFIGS) >= limit:
-            done(
-                KafkaError(
-                    ErrorCode.policy_violation, f"at most {limit} groups (limits.groups) may have settings"
-                )
-            )
+            problem = f"at most {limit} groups (limits.groups) may have settings"
+            done(KafkaError(ErrorCode.policy_violation, problem))
             return
         try:
             lsn = self.store.apply([Put(key, values) if values else Delete(key)]).lsn
         except InvalidOperation:
             done(KafkaError(ErrorCode.invalid_request, "the group id is too long"))
         except StoreFailed as failure:
-            done(unavailable(failure))
+            done(storage_error(what, failure))
         else:
-            self.store.when_durable(lsn, lambda error: done(unavailable(error) if error else None))
+            self.store.when_durable(lsn, lambda error: done(storage_error(what, error) if error else None))

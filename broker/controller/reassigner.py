@@ -14,13 +14,13 @@ from functools import partial
 from broker.controller.merging import Merging
 from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
 from broker.controller.split_merge import SplitMergeController
+from broker.controller.writes import Done, commit, stored_topic
 from broker.metadata import reassignments, succession
 from broker.metadata.layout_policy import Arranged
 from broker.metadata.moves import next_move
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
 from broker.metadata.records import RangeRecord, overlapping, stored_ranges
-from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from txn import keys
 from txn.participant.partition import Partition
@@ -62,46 +62,43 @@ class Reassigner:
         """Return the members that are not being drained or removed. Some may be down."""
         return {node.id for node in self._nodes() if node.state not in GIVING_UP}
 
-    def reassign(
-        self, topic: ReplicatedTopic, targets: Targets, done: Callable[[KafkaError | None], None]
-    ) -> None:
+    def reassign(self, topic: ReplicatedTopic, targets: Targets, done: Done) -> None:
         """Record validated targets, all or none. They replace those of pending reassignments.
 
         `done` gets INVALID_REPLICA_ASSIGNMENT if the topic would need more than `limits.ranges_per_topic` ranges.
         """
-        record = self._store.get(keys.topic(topic.name))
-        if record is None or record.value["id"] != topic.id.bytes:
-            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
-            return
+        what = f"the reassignment of topic {topic.name!r}"
+        commit(self._store, what, partial(self._reassign_ops, topic, targets), done)
+
+    def _reassign_ops(self, topic: ReplicatedTopic, targets: Targets) -> list[Op]:
+        stored_topic(self._store, topic)
         ranges, before = stored_ranges(self._store, topic.groups), self._pending(topic)
         pending, staying = reassignments.requested(before, ranges, targets)
         needed = reassignments.range_count(pending, ranges.values())
         limit = self._topics.config.limits.ranges_per_topic
         if needed > max(limit, reassignments.range_count(before, ranges.values())):
-            problem = (
+            raise KafkaError(
+                ErrorCode.invalid_replica_assignment,
                 f"the assignment needs {needed} ranges, and limits.ranges_per_topic is {limit}: "
-                "give consecutive partitions the same replicas"
+                "give consecutive partitions the same replicas",
             )
-            done(KafkaError(ErrorCode.invalid_replica_assignment, problem))
-            return
         pins = [
             Put(keys.replicated_range(group), replace(ranges[group], assigned=True).value())
             for group in sorted(staying)
             if not ranges[group].assigned
         ]
-        self._commit([*pins, _write(topic, pending)], f"the reassignment of topic {topic.name!r}", done)
+        return [*pins, _write(topic, pending)]
 
-    def set_replication_factor(
-        self, topic: ReplicatedTopic, factor: int, done: Callable[[KafkaError | None], None]
-    ) -> None:
+    def set_replication_factor(self, topic: ReplicatedTopic, factor: int, done: Done) -> None:
         """Record a validated replication factor. Placement then adds or removes replicas.
 
         `done` gets REASSIGNMENT_IN_PROGRESS while the topic is being reassigned, split or merged.
         """
-        record = self._store.get(keys.topic(topic.name))
-        if record is None or record.value["id"] != topic.id.bytes:
-            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
-            return
+        what = f"the replication factor of topic {topic.name!r}"
+        commit(self._store, what, partial(self._factor_ops, topic, factor), done)
+
+    def _factor_ops(self, topic: ReplicatedTopic, factor: int) -> list[Op]:
+        record = stored_topic(self._store, topic)
         ranges = stored_ranges(self._store, topic.groups)
         merge = self._merging.of(topic.name)
         if (
@@ -110,24 +107,14 @@ class Reassigner:
             or any(one.becomes for one in ranges.values())
             or record.value["partitions"] != len(topic.partitions)
         ):
-            problem = (
-                f"topic {topic.name!r} is being reassigned, split, merged or grown; try again afterwards"
+            raise KafkaError(
+                ErrorCode.reassignment_in_progress,
+                f"topic {topic.name!r} is being reassigned, split, merged or grown; try again afterwards",
             )
-            done(KafkaError(ErrorCode.reassignment_in_progress, problem))
-            return
-        ops = [
+        return [
             Put(keys.replicated_range(group), replace(one, wanted=factor).value())
             for group, one in ranges.items()
         ]
-        self._commit(ops, f"the replication factor of topic {topic.name!r}", done)
-
-    def _commit(self, ops: Sequence[Op], what: str, done: Callable[[KafkaError | None], None]) -> None:
-        try:
-            lsn = self._store.apply(ops).lsn
-        except MetaStoreError as failure:
-            done(storage_error(what, failure))
-            return
-        self._store.when_durable(lsn, lambda error: done(storage_error(what, error) if error else None))
 
     def reassignments(self, topic: ReplicatedTopic) -> list[Progress]:
         """Return the topic's pending reassignments in partition order."""

@@ -18,10 +18,10 @@ from typing import Final
 
 from broker.controller.merges import NotNow
 from broker.controller.merging import Merging
+from broker.controller.writes import storage_error
 from broker.metadata import succession
 from broker.metadata.layout_policy import Arranged
 from broker.metadata.records import RangeRecord, overlapping, stored_range, stored_ranges
-from broker.metadata.storage_errors import storage_error
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import CallLeader, Seals

@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final
 from uuid import UUID
 
 from broker.config import topic_names, topic_settings
+from broker.controller.writes import Done, commit, stored_topic
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
 from broker.metadata.restored import FIRST_GROUP_FIELD, REPORT_FIELD, Restored
-from broker.metadata.storage_errors import storage_error
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer
@@ -25,28 +26,21 @@ from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.core.id_blocks import IdBlocks
 from txn.participant.partition import Partition
-from txn.store import ABSENT, Delete, MetaStore, Op, Put, StoreFailed
+from txn.store import ABSENT, Delete, MetaStore, Op, Put
 from wire.errors import ErrorCode, KafkaError
 
 Created = Callable[[ReplicatedTopic | KafkaError], None]
-Done = Callable[[KafkaError | None], None]
 LEADERS_MS: Final = 3000
 
 
 @dataclass(slots=True, eq=False)
-class _Creating:
+class _Waiting:
+    """A committed request that waits until its topic has `count` partitions with leaders."""
+
+    name: str
     topic_id: UUID
-    waiting: list[Created]
-    durable: bool = False
-    timer: Timer | None = None
-    timed_out: bool = False
-
-
-@dataclass(slots=True, eq=False)
-class _Growing:
-    topic: ReplicatedTopic
     count: int
-    done: Done
+    done: Created
 
 
 class ControllerTopics:
@@ -68,9 +62,9 @@ class ControllerTopics:
         self._nodes = nodes
         self._new_uuid = new_uuid
         self._numbers = IdBlocks(store, keys.GROUP_NUMBERS)
-        self._creating: dict[str, _Creating] = {}
-        self._growing: dict[_Growing, Timer] = {}
-        """Requests whose new partitions are committed but have no leaders yet."""
+        self._creating: dict[str, list[Created]] = {}
+        """By topic: the callbacks of the requests that share its creation."""
+        self._waiting: dict[_Waiting, Timer] = {}
         self._uncommitted: deque[tuple[int, RangeRecord]] = deque()
         """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
         self._uncommitted_usage = Usage()
@@ -141,7 +135,13 @@ class ControllerTopics:
         """
         try:
             checked = self.check_new(name, partitions, config)
-            topic_id = restored.topic_id if restored else self._new_uuid()
+        except KafkaError as refused:
+            done(refused)
+            return
+        topic_id = restored.topic_id if restored else self._new_uuid()
+        self._creating[name] = [done]
+
+        def ops() -> list[Op]:
             record = {"id": topic_id.bytes, "partitions": partitions, "config": checked}
             ranges = list(
                 self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored)
@@ -149,31 +149,19 @@ class ControllerTopics:
             if restored:
                 record[REPORT_FIELD] = restored.report
                 record[FIRST_GROUP_FIELD] = keys.parse_range(ranges[0].key)
-            ops = [Put(keys.topic(name), record, ABSENT), *ranges, *(restored.ops if restored else ())]
-            lsn = self._store.apply(ops).lsn
-        except KafkaError as refused:
-            done(refused)
-            return
-        except StoreFailed as failure:
-            done(storage_error(f"topic {name!r}", failure))
-            return
-        creating = self._creating[name] = _Creating(topic_id, [done])
+            return [Put(keys.topic(name), record, ABSENT), *ranges, *(restored.ops if restored else ())]
 
-        def durable(error: Exception | None) -> None:
-            if error is not None:
-                self._created(name, storage_error(f"topic {name!r}", error))
-                return
-            creating.durable = True
-            creating.timer = self._scheduler.call_later(LEADERS_MS, self._time_out, name, creating)
-            self._answer_if_ready(name, creating)
+        def created(result: ReplicatedTopic | KafkaError) -> None:
+            for one in self._creating.pop(name):
+                one(result)
 
-        self._store.when_durable(lsn, durable)
+        waiting = _Waiting(name, topic_id, partitions, created)
+        commit(self._store, f"topic {name!r}", ops, partial(self._await_leaders, waiting))
 
     def create_or_join(self, name: str, partitions: int, done: Created) -> None:
         """Like `create`, but share the result if another request is already creating the topic."""
-        creating = self._creating.get(name)
-        if creating is not None:
-            creating.waiting.append(done)
+        if name in self._creating:
+            self._creating[name].append(done)
         else:
             self.create(name, partitions, {}, done)
 
@@ -242,38 +230,30 @@ class ControllerTopics:
         """Allocate the id of a new Raft group. Raises StoreFailed."""
         return self._numbers.allocate()[0] + FIRST_GROUP
 
-    def _time_out(self, name: str, creating: _Creating) -> None:
-        creating.timed_out = True
-        self._answer_if_ready(name, creating)
+    def _await_leaders(self, waiting: _Waiting, error: KafkaError | None) -> None:
+        if error is not None:
+            waiting.done(error)
+            return
+        self._waiting[waiting] = self._scheduler.call_later(LEADERS_MS, self._answer, waiting)
+        if self._is_over(waiting):
+            self._answer(waiting)
 
     def reconcile(self) -> None:
-        """Answer the requests whose new partitions have leaders."""
-        for name, creating in list(self._creating.items()):
-            self._answer_if_ready(name, creating)
-        for growing in list(self._growing):
-            topic = growing.topic
-            is_deleted = self._topics.get_by_id(topic.id) is not topic
-            if is_deleted or (len(topic.partitions) >= growing.count and self._has_leaders(topic)):
-                self._grown(growing)
+        """Answer the requests whose new partitions have leaders, or whose topic was deleted."""
+        for waiting in list(filter(self._is_over, self._waiting)):
+            self._answer(waiting)
 
-    def _has_leaders(self, topic: ReplicatedTopic) -> bool:
+    def _is_over(self, waiting: _Waiting) -> bool:
+        topic = self._topics.get_by_id(waiting.topic_id)
+        if topic is None or len(topic.partitions) < waiting.count:
+            return self._store.get(keys.topic(waiting.name)) is None
         return all(self._view.leader_of(group) is not None for group, _ in topic.groups)
 
-    def _answer_if_ready(self, name: str, creating: _Creating) -> None:
-        topic = self._topics.get_by_id(creating.topic_id) if creating.durable else None
-        if topic is None:
-            if creating.timed_out:
-                # The topic was presumably deleted in the meantime.
-                self._created(name, KafkaError(ErrorCode.unknown_topic_or_partition))
-        elif creating.timed_out or self._has_leaders(topic):
-            self._created(name, topic)
-
-    def _created(self, name: str, result: ReplicatedTopic | KafkaError) -> None:
-        creating = self._creating.pop(name)
-        if creating.timer is not None:
-            creating.timer.cancel()
-        for done in creating.waiting:
-            done(result)
+    def _answer(self, waiting: _Waiting) -> None:
+        self._waiting.pop(waiting).cancel()
+        waiting.done(
+            self._topics.get_by_id(waiting.topic_id) or KafkaError(ErrorCode.unknown_topic_or_partition)
+        )
 
     # Changing.
 
@@ -289,24 +269,16 @@ class ControllerTopics:
 
     def grow(self, topic: ReplicatedTopic, count: int, done: Done, assignment: Assignment = ()) -> None:
         """Grow a topic to `count` partitions. The new ones get new ranges, with the topic's replication factor."""
-        record = self._store.get(keys.topic(topic.name))
-        have = record.value["partitions"] if record is not None else 0
-        if record is None or record.value["id"] != topic.id.bytes:
-            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
-            return
-        if count <= have:
-            done(KafkaError(ErrorCode.invalid_partitions, f"topic {topic.name!r} has {have} partitions"))
-            return
-        if assignment and len(assignment) != count - have:
-            # The handler checked the assignment against a count that another request has raised since.
-            done(
-                KafkaError(
-                    ErrorCode.invalid_replica_assignment, f"topic {topic.name!r} has {have} partitions"
-                )
-            )
-            return
 
         def ops() -> list[Op]:
+            record = stored_topic(self._store, topic)
+            have = record.value["partitions"]
+            # The handler checked the request against a count that another request may have raised since.
+            problem = f"topic {topic.name!r} has {have} partitions"
+            if count <= have:
+                raise KafkaError(ErrorCode.invalid_partitions, problem)
+            if assignment and len(assignment) != count - have:
+                raise KafkaError(ErrorCode.invalid_replica_assignment, problem)
             first = next(one for one in self._stored_ranges(topic).values() if not (one.first or one.retired))
             # There may be too few nodes for the full factor. Placement then adds the other replicas later.
             factor, wanted = min(first.factor, len(first.replicas)), 0 if assignment else first.factor
@@ -318,18 +290,11 @@ class ControllerTopics:
                 *ranges,
             ]
 
-        def committed(error: KafkaError | None) -> None:
-            if error is not None:
-                done(error)
-            else:
-                growing = _Growing(topic, count, done)
-                self._growing[growing] = self._scheduler.call_later(LEADERS_MS, self._grown, growing)
+        def grown(result: ReplicatedTopic | KafkaError) -> None:
+            done(result if isinstance(result, KafkaError) else None)
 
-        self._apply(topic, ops, committed)
-
-    def _grown(self, growing: _Growing) -> None:
-        self._growing.pop(growing).cancel()
-        growing.done(None)
+        waiting = _Waiting(topic.name, topic.id, count, grown)
+        commit(self._store, f"topic {topic.name!r}", ops, partial(self._await_leaders, waiting))
 
     def stored_config(self, topic: ReplicatedTopic) -> dict[str, str]:
         record = self._store.get(keys.topic(topic.name))
@@ -337,37 +302,20 @@ class ControllerTopics:
 
     def configure(self, topic: ReplicatedTopic, config: dict[str, str], done: Done) -> None:
         """Replace the topic's settings with `config`, which must have been validated."""
-        record = self._store.get(keys.topic(topic.name))
-        if record is None or record.value["id"] != topic.id.bytes:
-            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
-            return
-        changed = {**record.value, "config": config}
-        self._apply(topic, lambda: [Put(keys.topic(topic.name), changed, record.version)], done)
+
+        def ops() -> list[Op]:
+            record = stored_topic(self._store, topic)
+            return [Put(keys.topic(topic.name), {**record.value, "config": config}, record.version)]
+
+        commit(self._store, f"topic {topic.name!r}", ops, done)
 
     def delete(self, topic: ReplicatedTopic, done: Done) -> None:
         """Delete the topic's records. Each node then deletes its replicas."""
-        record = self._store.get(keys.topic(topic.name))
-        if record is None or record.value["id"] != topic.id.bytes:
-            done(KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {topic.name!r} was deleted"))
-            return
-        ops: list[Op] = [
-            Delete(keys.topic(topic.name)),
-            Delete(keys.log_starts(topic.name)),
-            Delete(keys.merge(topic.name)),
-            Delete(keys.reassignment(topic.name)),
-            *(Delete(keys.replicated_range(group)) for group in self._stored_ranges(topic)),
-        ]
-        self._apply(topic, lambda: ops, done)
 
-    def _apply(self, topic: ReplicatedTopic, ops: Callable[[], Sequence[Op]], done: Done) -> None:
-        try:
-            lsn = self._store.apply(ops()).lsn
-        except KafkaError as refused:
-            done(refused)
-            return
-        except StoreFailed as failure:
-            done(storage_error(f"topic {topic.name!r}", failure))
-            return
-        self._store.when_durable(
-            lsn, lambda error: done(storage_error(f"topic {topic.name!r}", error) if error else None)
-        )
+        def ops() -> list[Op]:
+            stored_topic(self._store, topic)
+            named = (keys.topic, keys.log_starts, keys.merge, keys.reassignment)
+            ranges = map(keys.replicated_range, self._stored_ranges(topic))
+            return [*(Delete(key(topic.name)) for key in named), *map(Delete, ranges)]
+
+        commit(self._store, f"topic {topic.name!r}", ops, done)
