@@ -21,7 +21,6 @@ from broker.metadata.cluster_view import (
     ReplicaWait,
 )
 from broker.metadata.leaders import Leaders
-from broker.metadata.read_replica import Replica
 from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.hosted import HostedReplica, Stage
@@ -409,22 +408,6 @@ class RangesView:
                 raft.log.last_index - progress.match > CURRENT_LAG or not progress.is_responsive(raft.now_ms)
             )
         )
-
-    def replicas(self, partition: Partition) -> Sequence[Replica]:
-        """Return the in-sync followers that a consumer in another rack may be sent to (KIP-392).
-
-        They are given the leader's offsets, because an in-sync follower is at most one heartbeat behind.
-        """
-        hosted = self._hosted(partition)
-        if hosted is None or not self.leads(partition):
-            return ()
-        led = self.led(hosted)
-        racks = {one.id: one.rack for one in self._named()}
-        return [
-            Replica(node, racks[node], partition.earliest_offset, partition.high_watermark)
-            for node in led.in_sync
-            if node != self.node_id and node in racks
-        ]
 
     # The cluster.
 

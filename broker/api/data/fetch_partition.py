@@ -9,7 +9,6 @@ from msgspec import Struct
 from broker.api.context import DataContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
-from broker.metadata import read_replica
 from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.topic import TopicView
 from broker.net.call import Call
@@ -215,15 +214,20 @@ class PartitionReader:
         """
         view = self._view
         if view.leads(partition):
-            if not self.rack:
+            if not self.rack or not partition.earliest_offset <= fetch_offset <= partition.high_watermark:
                 return NO_NODE
-            here = next((one.rack for one in view.brokers() if one.id == view.node_id), None)
-            return read_replica.preferred(self.rack, here, view.replicas(partition), fetch_offset)
+            near = {one.id for one in view.brokers() if one.rack == self.rack}
+            if view.node_id in near:
+                return NO_NODE
+            # An in-sync follower is at most one heartbeat behind the leader's offsets.
+            return min(near.intersection(view.leadership(partition).in_sync), default=NO_NODE)
         if not self.rack or view.node_id not in view.leadership(partition).replicas:
             raise KafkaError(ErrorCode.not_leader_or_follower)
-        error = read_replica.follower_error(fetch_offset, partition.earliest_offset, partition.end_offset)
-        if error is not ErrorCode.none:
-            raise KafkaError(error)
+        if fetch_offset > partition.end_offset:
+            # The offset may be valid at the leader, and this error sends the client back there.
+            raise KafkaError(ErrorCode.offset_not_available)
+        if fetch_offset < partition.earliest_offset:
+            raise KafkaError(ErrorCode.offset_out_of_range)
         return NO_NODE
 
 

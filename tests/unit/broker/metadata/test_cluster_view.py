@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
-from broker.metadata.read_replica import NONE, Replica, follower_error, preferred
 from tests.support.sim.layout import replicas
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import create_topic, fetch_fields, produce_fields
@@ -22,10 +19,10 @@ class View:
 
     node_id = 1
 
-    def __init__(self, leader, followers=(), *, is_new=False):
+    def __init__(self, leader, in_sync=(1, 2, 3), *, is_new=False):
         self.leader = leader
         self.is_new = is_new
-        self.followers = followers
+        self.in_sync = in_sync
 
     def brokers(self):
         return BROKERS
@@ -34,7 +31,7 @@ class View:
         return 3
 
     def leadership(self, partition):
-        return Leadership(self.leader, 7, (1, 2, 3), (1, 2, 3))
+        return Leadership(self.leader, 7, (1, 2, 3), self.in_sync)
 
     def leads(self, partition):
         return self.leader == self.node_id
@@ -62,9 +59,6 @@ class View:
 
     def is_any_held(self):
         return False
-
-    def replicas(self, partition):
-        return self.followers
 
     def coordinator(self, key):
         return NO_NODE if key == "nowhere" else 2
@@ -238,8 +232,7 @@ def test_fetch_returns_leader_hint_from_version_16(world, client, version):
 
 
 def test_leader_redirects_consumer_to_replica_in_its_rack_without_waiting(world, client):
-    near = [Replica(2, "b", 0, 2), Replica(3, "b", 0, 1)]
-    show(world, View(1, near))
+    show(world, View(1))
     _, result = fetch(world, client, 11, rack="b", offset=2, wait_ms=60_000)
     assert int(result.preferred_read_replica) == 2
     assert not result.records
@@ -257,40 +250,18 @@ def test_follower_serves_fetch_that_has_a_rack_id(world, client):
     assert int(result.preferred_read_replica) == -1
     _, result = fetch(world, client, 12, rack="a", offset=1_000)
     assert result.error_code is ErrorCode.offset_not_available
-
-
-CHOICES = [
-    ("the leader is there", "a", [Replica(2, "a", 0, 10)], NONE),
-    ("no rack", "", [Replica(2, "b", 0, 10)], NONE),
-    ("one there", "b", [Replica(2, "b", 0, 10)], 2),
-    ("none there", "c", [Replica(2, "b", 0, 10)], NONE),
-    ("the one that has more", "b", [Replica(2, "b", 0, 6), Replica(3, "b", 0, 7)], 3),
-    ("alike: the first", "b", [Replica(3, "b", 0, 7), Replica(2, "b", 0, 7)], 2),
-    ("it does not have it yet", "b", [Replica(2, "b", 0, 4)], NONE),
-    ("it does not have it any more", "b", [Replica(2, "b", 6, 9)], NONE),
-    ("it is out of sync", "b", [Replica(2, "b", 0, 9, in_sync=False)], NONE),
-    ("a node without a rack", "b", [Replica(2, None, 0, 9)], NONE),
-]
+    _, result = fetch(world, client, 12, rack="a", offset=-5)
+    assert result.error_code is ErrorCode.offset_out_of_range
 
 
 @pytest.mark.parametrize(
-    ("rack", "followers", "chosen"), [c[1:] for c in CHOICES], ids=[c[0] for c in CHOICES]
+    ("in_sync", "offset", "chosen"),
+    [((1, 2, 3), 0, 2), ((1, 3), 0, 3), ((1,), 0, -1), ((1, 2, 3), 1_000, -1)],
 )
-def test_preferred_read_replica_selection(rack, followers, chosen):
-    assert preferred(rack, "a", followers, 5) == chosen
-
-
-@given(st.integers(0, 20), st.integers(0, 20), st.integers(0, 20))
-def test_follower_fetch_error_depends_on_offset(offset, start, length):
-    error = follower_error(offset, start, start + length)
-    expected = (
-        ErrorCode.offset_out_of_range
-        if offset < start
-        else ErrorCode.none
-        if offset <= start + length
-        else ErrorCode.offset_not_available
-    )
-    assert error is expected
+def test_preferred_read_replica_is_in_sync_and_has_the_offset(world, client, in_sync, offset, chosen):
+    show(world, View(1, in_sync))
+    _, result = fetch(world, client, 11, rack="b", offset=offset)
+    assert int(result.preferred_read_replica) == chosen
 
 
 # -- sequence gaps after a leader change
