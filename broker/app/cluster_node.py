@@ -61,7 +61,7 @@ from broker.replicas.record_watch import RecordWatch
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.retention.tiering import ClusterEngine
-from broker.replicas.seals import SealHandler, call_leader
+from broker.replicas.seals import SealHandler
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
@@ -580,9 +580,8 @@ class ClusterNode:
             members=self.membership.voters,
             awaiting_metadata=self.membership.directory.awaiting_metadata,
             peer_address=self.membership.peer_address,
-            transfer_leadership=self.leaderships.request_transfer,
             new_uuid=self._new_uuid,
-            leaders=partial(call_leader, self.rpc, self.view.leader_of),
+            rpc=self.rpc,
         )
 
     def _follow(self) -> None:

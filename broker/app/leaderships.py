@@ -119,10 +119,6 @@ class Leaderships:
             if number != METADATA_GROUP:
                 self.transfer_leadership(number, target)
 
-    def request_transfer(self, leader: int, group: int, target: int) -> None:
-        """Ask node `leader` to transfer its leadership of `group` to node `target`. The request may be lost."""
-        self._rpc.send(leader, TransferLeadership(group, target))
-
     def transfer_leadership(
         self, number: int, target: int | None, done: Callable[[], None] = lambda: None
     ) -> None:

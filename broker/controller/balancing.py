@@ -111,7 +111,7 @@ class RangeBalancer:
     def _decisions(self, topic: ReplicatedTopic) -> list[Decision]:
         carried = self._range_load(topic)
         if carried is None:
-            return [Decision("none", first, last, UNKNOWN) for first, last in self._layouts.spans(topic)]
+            return [Decision("none", first, last, UNKNOWN) for first, last in topic.spans]
         # A merge would undo an explicit replica assignment.
         assigned = any(self._topics.ranges[group].assigned for group, _ in topic.groups)
         policy = replace(loads.POLICY, min_ranges=len(carried) if assigned else self._nodes())

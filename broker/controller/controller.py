@@ -28,11 +28,11 @@ from broker.metadata.node_registry import NodeRegistry, views
 from broker.metadata.placement import NodeView
 from broker.peers.shards import ProducerIdBlock
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.seals import CallLeader
+from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
-from raftish.net.rpc import Respond
+from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
@@ -61,9 +61,8 @@ class Controller:
         members: Callable[[], Collection[int]],
         awaiting_metadata: Collection[int],
         peer_address: Callable[[int], str],
-        transfer_leadership: Callable[[int, int, int], None],
         new_uuid: Callable[[], UUID],
-        leaders: CallLeader,
+        rpc: RpcEndpoint,
         tiering: Tiering,
     ) -> None:
         """`topics` must contain every topic in `store`."""
@@ -89,7 +88,7 @@ class Controller:
             DeadNodeDetector(
                 self.registry, scheduler, view.down_nodes, lambda: settings.current.dead_node_timeout_ms
             )
-        self.placement = RangePlacement(self.registry, topics, view, scheduler, transfer_leadership, store)
+        self.placement = RangePlacement(self.registry, topics, view, scheduler, rpc, store)
         merging = Merging(
             store,
             topics,
@@ -104,9 +103,8 @@ class Controller:
             scheduler,
             led=view.leader_status,
             new_group=self.topics.new_group,
-            leaders=leaders,
+            seals=Seals(topics, scheduler, rpc, view.leader_of),
             merging=merging,
-            max_ranges=settings.current.limits.ranges_per_topic,
         )
         shard_ranges = ShardRanges(
             store, scheduler, topics, view, self.registry, self.layouts, self.topics.new_group

@@ -11,9 +11,11 @@ from broker.controller.replica_moves import ReplicaMoves
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeRecord, NodeRegistry
 from broker.metadata.placement import Move, MoveLeader, Policy, RangeView
+from broker.peers.ranges import TransferLeadership
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
+from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from txn.store import MetaStore
 
@@ -25,11 +27,7 @@ MAX_LEADER_MOVES: Final = 100
 
 
 class RangePlacement:
-    """The `PlacementContext` of one controller term.
-
-    Args:
-        transfer_leadership: Takes the current leader, the Raft group and the target node. The request may be lost.
-    """
+    """The `PlacementContext` of one controller term."""
 
     def __init__(
         self,
@@ -37,12 +35,12 @@ class RangePlacement:
         topics: RangeTopics,
         view: RangesView,
         scheduler: Scheduler,
-        transfer_leadership: Callable[[int, int, int], None],
+        rpc: RpcEndpoint,
         store: MetaStore,
     ) -> None:
         self._registry = registry
         self._view = view
-        self._transfer_leadership = transfer_leadership
+        self._rpc = rpc
         self.held: Callable[[], Collection[int]] = tuple
         """Returns the ranges whose replicas a merge or a reassignment is moving."""
         self.moves = ReplicaMoves(store, topics, view.leader_status)
@@ -78,13 +76,9 @@ class RangePlacement:
         return self._ranges
 
     def order(self, move: Move) -> None:
-        if move.range == METADATA:
-            assert isinstance(move, MoveLeader), "all nodes are members of it"
-            self._transfer_leadership(move.source, METADATA_GROUP, move.target)
-            return
-        group = self._groups[move.range]
+        group = METADATA_GROUP if move.range == METADATA else self._groups[move.range]
         if isinstance(move, MoveLeader):
-            self._transfer_leadership(move.source, group, move.target)
+            self._rpc.send(move.source, TransferLeadership(group, move.target))
         else:
             self.moves.order(group, move)
 
@@ -92,4 +86,4 @@ class RangePlacement:
         """Ask the range's leader, if it has one, to transfer the leadership. The request may be lost."""
         leader = self._view.leader_of(group)
         if leader is not None:
-            self._transfer_leadership(leader, group, target)
+            self._rpc.send(leader, TransferLeadership(group, target))

@@ -24,7 +24,7 @@ from broker.metadata.layout_policy import Arranged
 from broker.metadata.records import RangeRecord, overlapping, stored_range, stored_ranges
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.raft.term_tasks import TermTasks
-from broker.replicas.seals import CallLeader, Seals
+from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.tasks import Signal
 from storage.io.clock import Paced
@@ -49,7 +49,6 @@ class SplitMergeController:
         led: Returns the status that a range's leader last reported.
         new_group: Allocates the id of a new Raft group.
         merging: Moves the replicas of ranges onto the same nodes before a merge.
-        max_ranges: The limit of ranges per topic.
     """
 
     def __init__(
@@ -60,18 +59,17 @@ class SplitMergeController:
         *,
         led: Callable[[int], LeaderStatus | None],
         new_group: Callable[[], int],
-        leaders: CallLeader,
+        seals: Seals,
         merging: Merging,
-        max_ranges: int,
     ) -> None:
         self._store = store
         self._topics = topics
         self._scheduler = scheduler
         self._led = led
         self._new_group = new_group
-        self._max_ranges = max_ranges
+        self._max_ranges = topics.config.limits.ranges_per_topic
         self._merging = merging
-        self._seals = Seals(topics, scheduler, leaders, self.spans)
+        self._seals = seals
         self._next_pass = Signal()
         self._is_reconciling = False
         self._passes = Paced(scheduler, RECONCILE_MS, self.reconcile)
@@ -102,11 +100,6 @@ class SplitMergeController:
     def seal(self, topic: ReplicatedTopic, partition: int, done: Done) -> None:
         """Seal the active segment of the range that holds `partition`. See `Seals.seal`."""
         self._scheduler.spawn(_respond(topic, partial(self._seals.seal, topic, partition), done))
-
-    def spans(self, topic: ReplicatedTopic) -> tuple[succession.Span, ...]:
-        """Return the first and last partition of each of the topic's ranges, in order."""
-        ranges = [self._topics.ranges[group] for group, _ in topic.groups]
-        return tuple((one.first, one.last) for one in ranges)
 
     def progress(self, topic: ReplicatedTopic) -> list[str]:
         """Describe the topic's running or cancelled splits and merges, for operators."""
@@ -145,7 +138,7 @@ class SplitMergeController:
                 if any(record.first < partition <= record.last for partition in at)
             ]
             if not to_split:
-                return Arranged(self.spans(topic), changed)
+                return Arranged(topic.spans, changed)
             group = next((group for group in to_split if succession.is_at_rest(ranges[group])), None)
             if group is None:
                 await self._wait(topic, deadline_ms)
@@ -177,7 +170,7 @@ class SplitMergeController:
             if parents is None:
                 continue
             if len(parents) == 1:
-                return Arranged(self.spans(topic), changed)
+                return Arranged(topic.spans, changed)
             if succession.same_members(list(parents.values())):
                 self.record_request(parents, [(first, last)])
                 changed = True

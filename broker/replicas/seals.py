@@ -12,21 +12,18 @@ from functools import partial
 from typing import Final
 
 from broker.metadata.layout_policy import Arranged
-from broker.metadata.succession import Span
 from broker.peers.ranges import SealRequest, SealResponse, SealStatus
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
-from raftish.tasks import Future, TaskScope, TimedOut, sleep, timeout
+from raftish.tasks import TaskScope, TimedOut, sleep, timeout
 from storage.io.clock import Scheduler
 from wire.errors import ErrorCode, KafkaError
 
 POLL_MS: Final = 10
 _RETRY: Final = Retry(first_ms=100, max_ms=200, max_attempts=10)
 """A client waits for these calls, so they must find a new leader soon after its election."""
-
-CallLeader = Callable[[SealRequest], Future[SealResponse]]
 TIMEOUT_MS: Final = 30_000
 
 
@@ -75,27 +72,20 @@ class SealHandler:
         return None
 
 
-def call_leader(
-    rpc: RpcEndpoint, leader_of: Callable[[int], int | None], request: SealRequest
-) -> Future[SealResponse]:
-    """Send each attempt to the range's leader of the moment. The future fails with `RpcFailed`."""
-    return rpc.call(partial(leader_of, request.group), request, _RETRY)
-
-
 class Seals:
-    """The controller's side. `spans` returns the partition spans of a topic's ranges, for the result."""
+    """The controller's side. `leader_of` returns the leader of a Raft group, or None while none is known."""
 
     def __init__(
         self,
         topics: RangeTopics,
         scheduler: Scheduler,
-        leaders: CallLeader,
-        spans: Callable[[ReplicatedTopic], tuple[Span, ...]],
+        rpc: RpcEndpoint,
+        leader_of: Callable[[int], int | None],
     ) -> None:
         self._topics = topics
         self._scheduler = scheduler
-        self._leaders = leaders
-        self._spans = spans
+        self._rpc = rpc
+        self._leader_of = leader_of
 
     async def seal(self, topic: ReplicatedTopic, partition: int) -> Arranged:
         """Seal the active segment of the range that holds `partition`, unless that segment is empty.
@@ -113,7 +103,7 @@ class Seals:
                 f"no leader sealed the active segment of {topic.name}-{partition} within {TIMEOUT_MS} ms"
             )
             raise KafkaError(ErrorCode.request_timed_out, message) from None
-        return Arranged(self._spans(topic), changed)
+        return Arranged(topic.spans, changed)
 
     async def _seal(self, topic: ReplicatedTopic, partition: int) -> bool:
         group, segment_id = topic.group_of(partition), None
@@ -122,7 +112,9 @@ class Seals:
                 # A split or merge in the meantime has sealed the old range's segment. Start with the new range.
                 group, segment_id = topic.group_of(partition), None
             try:
-                response = await self._leaders(SealRequest(group, segment_id))
+                response = await self._rpc.call(
+                    partial(self._leader_of, group), SealRequest(group, segment_id), _RETRY
+                )
             except RpcFailed:
                 continue
             if response.status in (SealStatus.SEALED, SealStatus.EMPTY):

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -69,6 +70,12 @@ class ReplicatedTopic:
     @property
     def range_count(self) -> int:
         return len(self.groups)
+
+    @property
+    def spans(self) -> tuple[tuple[int, int], ...]:
+        """The first and last partition of each range, in order."""
+        lasts = [-1, *(last for _, last in self.groups)]
+        return tuple((before + 1, last) for before, last in pairwise(lasts))
 
     def group_of(self, index: int) -> int:
         return next(group for group, last in self.groups if index <= last)

@@ -60,15 +60,14 @@ def _replicate(node: Controller, call: Call, topic: ReplicatedTopic, factor: int
 
 def _describe(node: Controller, topic: ReplicatedTopic) -> messages.Response:
     """Describe a topic. Only the segments of the controller's own replicas are listed."""
-    layouts = node.layouts
     return messages.Response(
-        ranges=layouts.spans(topic),
+        ranges=topic.spans,
         segments=_segments(node, topic),
         advice=tuple(
             messages.Advice(action=one.action, first=one.first, last=one.last, reason=one.reason)
             for one in node.balancer.advice(topic)
         ),
-        progress=tuple(layouts.progress(topic)),
+        progress=tuple(node.layouts.progress(topic)),
     )
 
 

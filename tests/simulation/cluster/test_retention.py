@@ -211,7 +211,7 @@ def test_node_behind_the_log_start_fetches_segments():
     while cluster.leader("t", 0)[0] != away:
         leader = cluster.leader("t", 0)[0]
         if leader in cluster.members:
-            cluster.members[leader].leaderships.request_transfer(leader, group, away)
+            cluster.members[leader].leaderships.transfer_leadership(group, away)
         cluster.advance(200)
     write(writer, 3)
     check_content(cluster, writer, start)

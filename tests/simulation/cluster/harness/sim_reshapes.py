@@ -75,7 +75,7 @@ class Reshaper(AtRandomMoments):
             if topic is None:
                 continue
             self.begun += 1
-            ranges = controller.layouts.spans(topic)
+            ranges = topic.spans
             if rng.random() < 0.5 and len(ranges) > 1:
                 first, last = sorted(rng.sample(range(len(ranges)), 2))
                 controller.layouts.merge(topic, ranges[first][0], ranges[last][1], self._arranged)
