@@ -17,11 +17,11 @@ from functools import partial
 from typing import Final
 
 from broker.controller.split_merge import SplitMergeController
-from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.layout_policy import Arranged, Decision, RangeLoad, decide
 from broker.metadata.records import RangeRecord
 from broker.replicas import loads
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
+from broker.replicas.view import RangesView
 from storage.io.clock import Periodic, Scheduler
 from wire.errors import KafkaError
 
@@ -47,41 +47,30 @@ def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
 
 
 class RangeBalancer:
-    """Evaluates the split and merge policy periodically, for one controller term.
-
-    Args:
-        leader_of: Returns the leader of a Raft group, or NO_NODE.
-        away: Returns the nodes that are down.
-        nodes: Returns the number of nodes.
-        automatic: Apply the decisions instead of logging them.
-    """
+    """Evaluates the split and merge policy periodically, for one controller term. `nodes` counts the nodes."""
 
     def __init__(
         self,
         topics: RangeTopics,
         layouts: SplitMergeController,
         scheduler: Scheduler,
-        *,
-        leader_of: Callable[[int], int],
-        away: Callable[[], Collection[int]],
+        view: RangesView,
         nodes: Callable[[], int],
-        interval_ms: int,
-        automatic: bool,
     ) -> None:
         self._topics = topics
         self._layouts = layouts
         self._scheduler = scheduler
-        self._leader_of = leader_of
-        self._down_nodes = away
+        self._view = view
         self._nodes = nodes
-        self._automatic = automatic
+        self._automatic = topics.config.layout_automatic
+        """Apply the decisions instead of logging them."""
         self.loads = loads.Loads(scheduler.now_ms, scheduler.monotonic_ms)
         self._is_changing = False
         self._not_before_ms: dict[str, int] = {}
         """For each topic whose last change failed, the monotonic time before which it is left alone."""
         self._advised: dict[str, set[Advised]] = {}
         """The advice that has been logged already, by topic."""
-        Periodic(scheduler, interval_ms, self.reconcile)
+        Periodic(scheduler, topics.config.layout_check_interval_ms, self.reconcile)
 
     def advice(self, topic: ReplicatedTopic) -> list[Decision]:
         """Return the splits and merges that the load of `topic` suggests, each with its reason and what delays it."""
@@ -95,7 +84,7 @@ class RangeBalancer:
         topic = self._layouts.merge_under_way()
         if topic:
             return f"ranges of {topic} are being moved for a merge"
-        return held_back(self._topics.ranges.values(), self._down_nodes())
+        return held_back(self._topics.ranges.values(), self._view.down_nodes())
 
     # fault point: balancer.can-start-change
     def _can_start_change(self) -> bool:
@@ -103,8 +92,7 @@ class RangeBalancer:
 
     def size_of(self, group: int) -> int | None:
         """Return the approximate size of a range's log in bytes, or None if its leader has not reported it."""
-        leader = self._leader_of(group)
-        told = self.loads.of(group, leader) if leader != NO_NODE else None
+        told = self.loads.of(group, self._view.of_group(group).leader)
         return told[0].log_bytes if told is not None else None
 
     # fault point: balancer.evaluate-topic
@@ -120,9 +108,8 @@ class RangeBalancer:
     def _range_load(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:
         found = []
         for group, _ in topic.groups:
-            record, leader = self._topics.ranges.get(group), self._leader_of(group)
-            told = self.loads.of(group, leader) if leader != NO_NODE else None
-            if record is None or told is None:
+            record, told = self._topics.ranges[group], self.loads.of(group, self._view.of_group(group).leader)
+            if told is None:
                 return None
             load, since_ms = told
             found.append(

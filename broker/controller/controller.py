@@ -93,9 +93,9 @@ class Controller:
             store,
             topics,
             scheduler,
-            order=self.placement.moves.order,
-            nodes=self.node_views,
-            size_of=lambda group: self.balancer.size_of(group),
+            self.placement.moves,
+            self.node_views,
+            lambda group: self.balancer.size_of(group),
         )
         self.layouts = SplitMergeController(
             store,
@@ -111,8 +111,6 @@ class Controller:
         )
         if not topics.shard_groups:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
-        if view.has_peers:
-            Periodic(scheduler, NODES_MS, shard_ranges.reconcile)
         self.partition_placement = Reassigner(
             store,
             topics,
@@ -122,19 +120,11 @@ class Controller:
             nodes=self.node_views,
         )
         if view.has_peers:
+            Periodic(scheduler, NODES_MS, shard_ranges.reconcile)
             Periodic(scheduler, MOVES_MS, self.placement.moves.reconcile)
             Periodic(scheduler, MOVES_MS, self.partition_placement.reconcile)
         self.placement.held = lambda: merging.groups() | self.partition_placement.groups()
-        self.balancer = RangeBalancer(
-            topics,
-            self.layouts,
-            scheduler,
-            leader_of=lambda group: view.of_group(group).leader,
-            away=view.down_nodes,
-            nodes=lambda: len(members()),
-            interval_ms=settings.current.layout_check_interval_ms,
-            automatic=settings.current.layout_automatic,
-        )
+        self.balancer = RangeBalancer(topics, self.layouts, scheduler, view, lambda: len(members()))
 
     @property
     def config(self) -> BrokerConfig:

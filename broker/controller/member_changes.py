@@ -29,6 +29,7 @@ from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.metadata.placement import has_majority
 from broker.metadata.records import RangeRecord
 from broker.peers.membership import JoinOffer, NodeRemoved
+from broker.replicas.leadership_transfer import best_target
 from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
@@ -276,15 +277,7 @@ class MemberChanges:
 
     def _transfer_leadership(self, records: Mapping[int, NodeRecord]) -> None:
         """Transfer the metadata leadership to the live, staying voter with the longest log."""
-        leadership, live_nodes = self._group.raft.leadership, self._peer_directory.recently_seen()
-        if leadership is None:
-            return
-        able = [
-            (progress.match, node)
-            for node, progress in leadership.progress.items()
-            if node in self._group.raft.membership.voters
-            and node in live_nodes
-            and (node not in records or records[node].node_state is not NodeState.LEAVING)
-        ]
-        if able:
-            self._transfer_to(max(able)[1])
+        leaving = {node for node, one in records.items() if one.node_state is NodeState.LEAVING}
+        down = self._group.raft.membership.voters.difference(self._live_nodes())
+        if (target := best_target(self._group, leaving | down)) is not None:
+            self._transfer_to(target)

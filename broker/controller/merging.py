@@ -12,7 +12,8 @@ from typing import Final
 
 from broker.controller import merges
 from broker.controller.merges import MergeRecord, NotNow, PlacementError
-from broker.metadata.placement import Move, NodeView
+from broker.controller.replica_moves import ReplicaMoves
+from broker.metadata.placement import NodeView
 from broker.metadata.records import RangeRecord, overlapping, stored_ranges
 from broker.replicas.topics import RangeTopics
 from storage.io.clock import Scheduler
@@ -26,32 +27,24 @@ NODE_DOWN_TIMEOUT_MS: Final = 30_000
 """A merge is given up if a target node is down for this long. A restart takes less."""
 STEP_TIMEOUT_MS: Final = 3_600_000
 """A merge is given up if no replica was added or removed for this long, for example because a disk is full."""
-MAX_MOVES: Final = 4
-"""The number of concurrent replica moves in the cluster, as in `range_placement.REPLICA_MOVES`."""
 
 
 class Merging:
-    """Brings the ranges of pending merges onto the same nodes.
-
-    Args:
-        order: Starts a replica move of a Raft group.
-        size_of: Returns the size of a range's log in bytes, if it is known.
-    """
+    """Brings the ranges of pending merges onto the same nodes. `size_of` returns a log's bytes, if they are known."""
 
     def __init__(
         self,
         store: MetaStore,
         topics: RangeTopics,
         scheduler: Scheduler,
-        *,
-        order: Callable[[int, Move], None],
+        moves: ReplicaMoves,
         nodes: Callable[[], Sequence[NodeView]],
         size_of: Callable[[int], int | None],
     ) -> None:
         self._store = store
         self._topics = topics
         self._scheduler = scheduler
-        self._order = order
+        self._moves = moves
         self._nodes = nodes
         self._size_of = size_of
         self._down_since_ms: dict[int, int] = {}
@@ -139,8 +132,7 @@ class Merging:
         up = {node.id for node in views if node.state == "up"}
         for topic, merge in under_way:
             parents = self.parents(topic, merge)
-            named = self._topics.get(topic)
-            if named is None or named.id.bytes != merge.topic_id:
+            if not parents:
                 self._store.apply([Delete(keys.merge(topic))])
                 continue
             reason = self._why_not(topic, merge, parents, states)
@@ -149,10 +141,9 @@ class Merging:
             elif merges.are_together(merge, parents):
                 ready.append((topic, merge, parents))
             else:
-                moving = sum(bool(one.target) for one in self._topics.ranges.values())
-                for group, move in merges.next_moves(merge, parents, up, MAX_MOVES - moving):
+                for group, move in merges.next_moves(merge, parents, up, self._moves.room()):
                     log.info("%s", move)
-                    self._order(group, move)
+                    self._moves.order(group, move)
         return ready
 
     def _states(self, views: Sequence[NodeView]) -> dict[int, str]:

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Final
 
 from broker.controller.placement_driver import PlacementDriver
-from broker.controller.replica_moves import ReplicaMoves
+from broker.controller.replica_moves import REPLICA_MOVES, ReplicaMoves
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeRecord, NodeRegistry
 from broker.metadata.placement import Move, MoveLeader, Policy, RangeView
@@ -19,9 +19,6 @@ from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from txn.store import MetaStore
 
-REPLICA_MOVES: Final = 4
-"""The number of concurrent replica moves. Each copies a whole log, in competition with clients for the leader's disk
-and network. A few at a time keep several leaders busy."""
 MAX_LEADER_MOVES: Final = 100
 """One pass moves the leaders of up to 2 % of the ranges, and never more than this."""
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from broker.controller.merging import Merging
-from broker.controller.range_placement import REPLICA_MOVES, RangePlacement
+from broker.controller.range_placement import RangePlacement
 from broker.controller.split_merge import SplitMergeController
 from broker.controller.writes import Done, commit, stored_topic
 from broker.metadata import reassignments, succession
@@ -20,7 +20,7 @@ from broker.metadata.layout_policy import Arranged
 from broker.metadata.moves import next_move
 from broker.metadata.placement import GIVING_UP, NodeView
 from broker.metadata.reassignments import Progress, Reassignment, Targets
-from broker.metadata.records import RangeRecord, overlapping, stored_ranges
+from broker.metadata.records import RangeRecord, overlapping, put_range, stored_ranges
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from txn import keys
 from txn.participant.partition import Partition
@@ -83,7 +83,7 @@ class Reassigner:
                 "give consecutive partitions the same replicas",
             )
         pins = [
-            Put(keys.replicated_range(group), replace(ranges[group], assigned=True).value())
+            put_range(group, replace(ranges[group], assigned=True))
             for group in sorted(staying)
             if not ranges[group].assigned
         ]
@@ -111,10 +111,7 @@ class Reassigner:
                 ErrorCode.reassignment_in_progress,
                 f"topic {topic.name!r} is being reassigned, split, merged or grown; try again afterwards",
             )
-        return [
-            Put(keys.replicated_range(group), replace(one, wanted=factor).value())
-            for group, one in ranges.items()
-        ]
+        return [put_range(group, replace(one, wanted=factor)) for group, one in ranges.items()]
 
     def reassignments(self, topic: ReplicatedTopic) -> list[Progress]:
         """Return the topic's pending reassignments in partition order."""
@@ -170,9 +167,7 @@ class Reassigner:
         states = {node.id: node.state for node in self._nodes()}
         members = {node for node, state in states.items() if state != "leaving"}
         up = {node for node, state in states.items() if state in ("up", "draining")}
-        self._free_moves = REPLICA_MOVES - sum(
-            bool(self._topics.ranges[group].target) for group in self._topics.moving
-        )
+        self._free_moves = self._placement.moves.room()
         try:
             for topic, pending in topics:
                 self._reconcile_topic(topic, pending, members, up)
@@ -218,7 +213,7 @@ class Reassigner:
             return edges
         completed = reassignments.completed(record, one.target)
         if completed is not None:
-            self._store.apply([Put(keys.replicated_range(group), completed.value())])
+            self._store.apply([put_range(group, completed)])
             return set()
         # A move that is running must end, or be cancelled if its node is down, before the range can be split.
         move = next_move(record, record.goal if edges else one.target.replicas, up, "it was reassigned")

@@ -7,17 +7,21 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from broker.metadata.moves import dropped, forgotten, ordered, settled
 from broker.metadata.node_registry import is_removed
 from broker.metadata.placement import Move
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, put_range, stored_range
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.topics import RangeTopics
-from txn import keys
-from txn.store import MetaStore, MetaStoreError, Put
+from txn.store import MetaStore, MetaStoreError
 
 log = logging.getLogger("sealog")
+
+REPLICA_MOVES: Final = 4
+"""The number of concurrent replica moves. Each copies a whole log, in competition with clients for the leader's disk
+and network. A few at a time keep several leaders busy."""
 
 
 class ReplicaMoves:
@@ -35,6 +39,10 @@ class ReplicaMoves:
         self._store = store
         self._topics = topics
         self._led = led
+
+    def room(self) -> int:
+        """Return how many more moves may start."""
+        return REPLICA_MOVES - sum(bool(self._topics.ranges[group].target) for group in self._topics.moving)
 
     def order(self, group: int, move: Move) -> None:
         self._change(group, lambda record: ordered(record, move))
@@ -60,11 +68,10 @@ class ReplicaMoves:
 
     def _change(self, group: int, change: Callable[[RangeRecord], RangeRecord | None]) -> None:
         """Apply `change` to the latest record, committed or not, so that it builds on earlier pending changes."""
-        key = keys.replicated_range(group)
+        record = stored_range(self._store, group)
+        changed = change(record) if record is not None else None
         try:
-            found = self._store.get(key)
-            changed = change(RangeRecord.of(found.value)) if found is not None else None
-            if found is not None and changed is not None:
-                self._store.apply([Put(key, changed.value(), found.version)])
+            if changed is not None:
+                self._store.apply([put_range(group, changed)])
         except MetaStoreError as error:
             log.info("cannot update the replica move of range group %d now: %s", group, error)

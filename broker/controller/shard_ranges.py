@@ -16,7 +16,7 @@ from broker.config.topic_names import SHARDS_TOPIC
 from broker.controller.split_merge import SplitMergeController
 from broker.metadata import shards, succession
 from broker.metadata.node_registry import NodeRegistry, NodeState, views
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, put_range, stored_range
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler
@@ -84,15 +84,11 @@ class ShardRanges:
             log.info("cannot change the ranges of the coordinator shards now: %s", error)
 
     def _adapt(self, group: int, factor: int, nodes: int) -> None:
-        key = keys.replicated_range(group)
-        found = self._store.get(key)
-        if found is None:
-            return
-        record = RangeRecord.of(found.value)
-        if record.becomes or record.lost:
+        record = stored_range(self._store, group)
+        if record is None or record.becomes or record.lost:
             return
         if record.factor != factor:
-            self._store.apply([Put(key, replace(record, wanted=factor).value(), found.version)])
+            self._store.apply([put_range(group, replace(record, wanted=factor))])
             return
         at = shards.split_points(record.first, record.last, len(self._topics.shard_groups), nodes)
         # Replicas are added first, so that one log is copied instead of several.

@@ -21,7 +21,7 @@ from broker.controller.merging import Merging
 from broker.controller.writes import storage_error
 from broker.metadata import succession
 from broker.metadata.layout_policy import Arranged
-from broker.metadata.records import RangeRecord, overlapping, stored_range, stored_ranges
+from broker.metadata.records import RangeRecord, overlapping, put_range, stored_range, stored_ranges
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
@@ -244,17 +244,13 @@ class SplitMergeController:
             self._is_reconciling = False
 
     def record_request(self, parents: Parents, spans: Sequence[succession.Span]) -> None:
-        """Write children with these spans into the parents' records. Raises MetaStoreError."""
+        """Write children with these spans into the parents' latest records. Raises MetaStoreError."""
         children = [(self._new_group(), first, last) for first, last in spans]
-        ops: list[Op] = []
-        for group in parents:
-            key = keys.replicated_range(group)
-            found = self._store.get(key)
-            assert found is not None
-            changed = succession.requested(RangeRecord.of(found.value), children)
-            ops.append(Put(key, changed.value(), found.version))
+        ops: list[Op] = [
+            put_range(group, succession.requested(one, children)) for group, one in parents.items()
+        ]
         if len(parents) > 1:
-            ops += self._merging.done_ops(changed.topic)
+            ops += self._merging.done_ops(next(iter(parents.values())).topic)
         self._store.apply(ops)
 
     def _create_children(self) -> None:
@@ -274,15 +270,11 @@ class SplitMergeController:
                 succession.has_ended(record, leader_statuses.get(group)) for group, record in newest.items()
             ):
                 retired, children = succession.succeeded(newest, leader_statuses, self._scheduler.now_ms())
-                self._store.apply(
-                    [
-                        *(Put(keys.replicated_range(group), one.value()) for group, one in retired.items()),
-                        *(
-                            Put(keys.replicated_range(group), one.value(), ABSENT)
-                            for group, one in children.items()
-                        ),
-                    ]
-                )
+                ops = [put_range(group, one) for group, one in retired.items()]
+                ops += [
+                    Put(keys.replicated_range(group), one.value(), ABSENT) for group, one in children.items()
+                ]
+                self._store.apply(ops)
                 log.info("range groups %s are replaced by %s", sorted(retired), sorted(children))
 
     def _delete_parents(self) -> None:

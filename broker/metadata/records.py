@@ -14,7 +14,7 @@ from broker.metadata.cluster_view import range_name
 from raftish.core import membership
 from raftish.core.membership import Membership
 from txn import keys
-from txn.store import MetaStore
+from txn.store import MetaStore, Put
 
 FIRST_GROUP: Final = 16
 """The lowest Raft group id of a range. Lower ids are reserved, for example for the metadata group."""
@@ -125,6 +125,11 @@ def stored_range(store: MetaStore, group: int) -> RangeRecord | None:
 def stored_ranges(store: MetaStore, groups: Iterable[tuple[int, int]]) -> dict[int, RangeRecord]:
     """Return the `stored_range` of each of a topic's `groups` that still has one, in partition order."""
     return {group: record for group, _ in groups if (record := stored_range(store, group)) is not None}
+
+
+def put_range(group: int, record: RangeRecord) -> Put:
+    """Return the write of a record that was derived from `stored_range` in the same event-loop iteration."""
+    return Put(keys.replicated_range(group), record.value())
 
 
 def overlapping(ranges: Mapping[int, RangeRecord], first: int, last: int) -> dict[int, RangeRecord]:
