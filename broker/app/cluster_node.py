@@ -488,14 +488,14 @@ class ClusterNode:
             self.node.controller.layouts.reconcile()
 
     def _on_replica_opened(self, group: int) -> None:
-        self.topics.opened(group)
+        self.topics.replica_changed(group)
         self.log_starts.opened(group)
         self.shards.opened(group)
         self.cleanup.changed(group)
         self.reassigner.touch(group)
 
     def _on_replica_gone(self, group: int) -> None:
-        self.topics.gone(group)
+        self.topics.replica_changed(group)
         self.transactions.participants.leader_changed(group)
 
     def _on_sealed(self, group: int) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 from broker.metadata.records import RangeRecord
 from broker.replicas.raft.min_insync import ReplicaWaiters
 from broker.replicas.raft.range_group import RangeGroup
+from raftish.host.group import Group
 from raftish.tasks import TaskScope
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
@@ -104,3 +105,8 @@ class HostedReplica:
     @property
     def replica(self) -> RangeReplica | None:
         return self.range.replica if self.range is not None else None
+
+    @property
+    def raft_group(self) -> Group | None:
+        """The replica's Raft group, from when it has joined until it is taken offline."""
+        return self.range.group if self.range is not None else None

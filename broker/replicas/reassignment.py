@@ -171,12 +171,10 @@ class ReplicaReassigner:
 
     def _on_membership_query(self, peer: int, query: MembershipQuery) -> None:
         hosted = self._replica_manager.hosted.get(query.group)
-        if hosted is None or hosted.stage is not Stage.HERE or hosted.range is None:
+        led = hosted.range if hosted is not None and self._replica_manager.leads(hosted) else None
+        if led is None or led.group is None or not led.has_committed_in_term:
             return
-        group = hosted.range.group
-        if group is None or not hosted.range.leads or not hosted.range.has_committed_in_term:
-            return
-        raft = group.raft
+        raft = led.group.raft
         if raft.memberships.index <= raft.commit and peer not in raft.membership:
             self._rpc.send(peer, NotAMember(query.group, raft.term))
 
@@ -184,7 +182,7 @@ class ReplicaReassigner:
 
     # fault point: move.leave-raft-group
     def _leave(self, hosted: HostedReplica) -> None:
-        group = hosted.range.group if hosted.range is not None else None
+        group = hosted.raft_group
         if group is not None and not group.raft.term:
             # The replica never left term 0, so it has neither voted nor acknowledged anything.
             self._replica_manager.depart(hosted.number)

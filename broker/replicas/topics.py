@@ -106,7 +106,7 @@ class RangeTopics:
         self.partition_count = 0
         self.deleted_sequences = DeletedSequences()
         self._ranges_of: dict[str, set[int]] = {}
-        self._replica_of = replica_of
+        self.replica_of = replica_of
         self._records: dict[str, dict[str, Any]] = {}
         self._by_name: dict[str, ReplicatedTopic] = {}
         self._by_id: dict[UUID, ReplicatedTopic] = {}
@@ -145,13 +145,9 @@ class RangeTopics:
         group = self._groups.get(partition)
         record = self.ranges.get(group) if group is not None else None
         for one in record.parents if record is not None else ():
-            if partition.log is self._replica_of(one):
+            if partition.log is self.replica_of(one):
                 return one
         return group
-
-    def replica_of(self, group: int) -> RangeReplica | None:
-        """Return this node's replica of a range, which may be retired."""
-        return self._replica_of(group)
 
     def groups_of(self, name: str) -> list[int]:
         """Return all ranges of topic `name`, including retired ones."""
@@ -266,7 +262,7 @@ class RangeTopics:
     def _put_in_force(self, topic: ReplicatedTopic) -> None:
         for group, _ in topic.groups:
             self.on_changed(group)
-            replica = self._replica_of(group)
+            replica = self.replica_of(group)
             if replica is not None:
                 replica.reconfigure(topic.rules.log_config(self.config))
 
@@ -286,7 +282,7 @@ class RangeTopics:
         """Return the local replica of `group`, or else of a parent, that holds partition `index`."""
         for one in (group, *self.ranges[group].parents):
             record = self.ranges.get(one)
-            replica = self._replica_of(one) if record is not None else None
+            replica = self.replica_of(one) if record is not None else None
             if replica is not None and replica.first <= index <= replica.last:
                 return replica
         return None
@@ -327,23 +323,13 @@ class RangeTopics:
             return []
         return topic.partitions[record.first : record.last + 1]
 
-    def opened(self, group: int) -> None:
-        """Serve from the replica of `group` that was just opened or replaced."""
-        for one in self._successors(group):
-            self._serve(one)
-
-    def gone(self, group: int) -> None:
-        """Stop serving from the replica of `group`, which has left this node."""
-        self.opened(group)
-
-    def _successors(self, group: int) -> list[int]:
-        """Return `group` itself, or its children if it is retired."""
+    def replica_changed(self, group: int) -> None:
+        """Serve from the replica of `group` that was just opened or replaced, or stop serving from one that is gone."""
         record = self.ranges.get(group)
-        if record is None:
-            return []
-        if not record.retired:
-            return [group]
-        return [child for child, _, _ in record.becomes if child in self.ranges]
+        if record is not None:
+            for one in [child for child, _, _ in record.becomes] if record.retired else [group]:
+                if one in self.ranges:
+                    self._serve(one)
 
     def progressed(self, group: int, partitions: Iterable[int]) -> None:
         record = self.ranges.get(group)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -21,6 +20,7 @@ from broker.metadata.cluster_view import (
     ReplicaWait,
 )
 from broker.metadata.leaders import Leaders
+from broker.metadata.records import overlapping
 from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.hosted import HostedReplica, Stage
@@ -112,9 +112,9 @@ class RangesView:
     @staticmethod
     def _has_failed_alone(hosted: HostedReplica | None) -> bool:
         """A range's only replica has no successor, so it serves reads and reports its storage error to producers."""
-        if hosted is None or not hosted.has_failed or hosted.range is None or hosted.range.group is None:
+        if hosted is None or not hosted.has_failed or (joined := hosted.raft_group) is None:
             return False
-        return len(hosted.record.holders) == len(set(hosted.range.group.raft.membership)) == 1
+        return len(hosted.record.holders) == len(set(joined.raft.membership)) == 1
 
     def has_committed_in_term(self, partition: Partition) -> bool:
         """False also for a range that was split or merged, because its successors may be ahead of it."""
@@ -238,7 +238,7 @@ class RangesView:
             KafkaError: NOT_ENOUGH_REPLICAS.
         """
         hosted = self._hosted(partition)
-        group = self._joined(hosted.number) if hosted is not None else None
+        group = hosted.raft_group if hosted is not None else None
         if hosted is None or group is None:
             return None
         required = required_above_majority(min_insync_replicas, len(group.raft.membership.voters))
@@ -259,18 +259,17 @@ class RangesView:
     def leadership(self, partition: Partition | None) -> Leadership:
         """Return the leadership to report to clients. As in Kafka, a leader that is not among `brokers` is omitted."""
         group = self._topics.group_of(partition) if partition is not None else None
-        if group is None:
+        record = self._topics.ranges.get(group) if group is not None else None
+        if partition is None or group is None or record is None:
             return self._no_leader
-        assert partition is not None
-        known = self._or_of_parent(group, partition, self.of_group(group))
-        record = self._topics.ranges.get(group)
-        if record is not None:
-            known = replace(
-                known, replicas=record.ordered(known.replicas), in_sync=record.ordered(known.in_sync)
-            )
-        if known.leader in (NO_NODE, self.node_id) or any(one.id == known.leader for one in self._named()):
-            return known
-        return replace(known, leader=NO_NODE)
+        if record.parents and self._never_had_a_leader(group):
+            # Until a child range has had a leader, direct clients to the leader of its parent.
+            parents = {one: self._topics.ranges[one] for one in record.parents if one in self._topics.ranges}
+            group = next(iter(overlapping(parents, partition.index, partition.index)), group)
+        known = self.of_group(group)
+        is_listed = known.leader == self.node_id or any(one.id == known.leader for one in self._named())
+        leader = known.leader if is_listed else NO_NODE
+        return Leadership(leader, known.epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
 
     def _never_had_a_leader(self, group: int) -> bool:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
@@ -282,17 +281,6 @@ class RangesView:
             return not replica.last_index
         return self.of_group(group).epoch <= self._topics.ranges[group].base_term
 
-    def _or_of_parent(self, group: int, partition: Partition, known: Leadership) -> Leadership:
-        """Until a child range has had a leader, direct clients to the leader of its parent."""
-        record = self._topics.ranges.get(group)
-        if record is None or not record.parents or not self._never_had_a_leader(group):
-            return known
-        for parent in record.parents:
-            of_parent = self._topics.ranges.get(parent)
-            if of_parent is not None and of_parent.first <= partition.index <= of_parent.last:
-                return self.of_group(parent)
-        return known
-
     def of_group(self, group: int) -> Leadership:
         """Return a range's leadership, from the local replica or from other nodes' reports, whichever is newer."""
         record = self._topics.ranges.get(group)
@@ -300,12 +288,11 @@ class RangesView:
             return self._no_leader
         led = self._leaders.get(group)
         hosted = self._replica_manager.hosted.get(group)
-        if hosted is not None and hosted.range is not None and hosted.range.group is not None:
-            raft = hosted.range.group.raft
+        if hosted is not None and (joined := hosted.raft_group) is not None:
+            raft = joined.raft
             voters = tuple(sorted(raft.membership.voters))
             if (hosted.stage is Stage.HERE and raft.leader == self.node_id) or self._has_failed_alone(hosted):
-                own = self.led(hosted)
-                return Leadership(self.node_id, raft.term, voters, own.in_sync)
+                return Leadership(self.node_id, raft.term, voters, self._in_sync(joined))
             if led is None or led.term < raft.term or led.leader == self.node_id:
                 leader = raft.leader if raft.leader not in (None, self.node_id) else None
                 return Leadership(NO_NODE if leader is None else leader, raft.term, voters, voters)
@@ -329,19 +316,27 @@ class RangesView:
         record = self._topics.ranges.get(group)
         if record is None:
             return None
-        return RangeSummary(record, self._status(group), self._known_leader(group))
-
-    def _known_leader(self, group: int) -> LeaderStatus | None:
-        hosted = self._replica_manager.hosted.get(group)
-        if hosted is not None and hosted.range is not None and hosted.range.leads:
-            return self.led(hosted)
-        known = self.of_group(group)
+        known, led, joined = self.of_group(group), self.leader_status(group), self._joined(group)
         if known.leader == NO_NODE:
-            return None
-        led = self._leaders.get(group)
-        if led is None or (led.leader, led.term) != (known.leader, known.epoch):
-            return LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
-        return led
+            led = None
+        elif led is None or (led.leader, led.term) != (known.leader, known.epoch):
+            led = LeaderStatus(known.leader, known.epoch, known.replicas, known.in_sync, 0)
+        status = RangeStatus(
+            record.name,
+            known.replicas,
+            known.leader,
+            known.epoch,
+            tuple(sorted({*(led.learners if led else ()), *record.target}.difference(known.replicas))),
+            self._lag(joined) if joined is not None and known.leader == self.node_id else {},
+            led.since_ms if led else 0,
+            wanted=record.factor,
+            barred=frozenset(record.left),
+            is_moving=bool(record.target or record.becomes),
+            out_of_sync=frozenset(known.replicas).difference(known.in_sync),
+            preferred_leader=record.replicas[0] if record.assigned else None,
+            shards=record.last - record.first + 1 if record.holds_shards else 0,
+        )
+        return RangeSummary(record, status, led)
 
     def leader_status(self, group: int) -> LeaderStatus | None:
         """Return the latest status from the range's leader, which may be this node."""
@@ -352,12 +347,10 @@ class RangesView:
 
     def led(self, hosted: HostedReplica) -> LeaderStatus:
         """Return the status of a range that this node leads."""
-        assert hosted.range is not None
-        assert hosted.range.group is not None
-        raft = hosted.range.group.raft
-        voters = tuple(sorted(raft.membership.voters))
-        in_sync = self._in_sync(hosted.range.group)
-        learners = tuple(sorted(raft.membership.learners))
+        joined, replica = hosted.raft_group, hosted.replica
+        assert joined is not None
+        assert replica is not None
+        raft = joined.raft
         record = self._topics.ranges.get(hosted.number)
         step, all_have_membership, all_have_replica = -1, False, False
         if record is not None and raft.leadership is not None and raft.memberships.index <= raft.commit:
@@ -367,14 +360,13 @@ class RangesView:
             all_have_membership = not behind
             if moves.is_done(record.goal, raft.membership) and behind <= set(record.replicas):
                 step = record.step
-        replica = hosted.range.replica
         return LeaderStatus(
             self.node_id,
             raft.term,
-            voters,
-            in_sync,
+            tuple(sorted(raft.membership.voters)),
+            self._in_sync(joined),
             hosted.leader_since_ms,
-            learners,
+            tuple(sorted(raft.membership.learners)),
             step,
             all_have_membership,
             all_have_replica,
@@ -433,35 +425,6 @@ class RangesView:
                 out_of_sync=self._out_of_sync(metadata),
             )
         ]
-
-    def _status(self, group: int) -> RangeStatus:
-        record = self._topics.ranges[group]
-        known = self.of_group(group)
-        led = self._leaders.get(group)
-        hosted = self._replica_manager.hosted.get(group)
-        since_ms = led.since_ms if led is not None and led.leader == known.leader else 0
-        lag: dict[int, int] = {}
-        learners = led.learners if led is not None and led.leader == known.leader else ()
-        if known.leader == self.node_id and hosted is not None and hosted.range is not None:
-            learners = self.led(hosted).learners
-            since_ms = hosted.leader_since_ms
-            if hosted.range.group is not None:
-                lag = self._lag(hosted.range.group)
-        return RangeStatus(
-            record.name,
-            known.replicas,
-            known.leader,
-            known.epoch,
-            tuple(sorted({*learners, *record.target}.difference(known.replicas))),
-            lag,
-            since_ms,
-            wanted=record.factor,
-            barred=frozenset(record.left),
-            is_moving=bool(record.target or record.becomes),
-            out_of_sync=frozenset(known.replicas).difference(known.in_sync),
-            preferred_leader=record.replicas[0] if record.assigned else None,
-            shards=record.last - record.first + 1 if record.holds_shards else 0,
-        )
 
     def quorum(self) -> Quorum:
         """Return the state of the metadata group. Only the controller knows the other members' progress."""
