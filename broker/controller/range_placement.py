@@ -51,7 +51,6 @@ class RangePlacement:
             PlacementDriver(self, scheduler, self._policy)
 
     def _policy(self) -> Policy:
-        """The policy needs no replication factor, because each range has its own."""
         leader_moves = min(max(len(self._ranges) // 50, Policy().max_leader_moves), MAX_LEADER_MOVES)
         return Policy(max_leader_moves=leader_moves, max_replica_moves=REPLICA_MOVES)
 

@@ -93,7 +93,7 @@ class RangeStatus:
             self.learners,
             current,
             self.leader_since_ms,
-            self.wanted,
+            self.wanted or len(self.replicas),
             self.barred,
             self.is_fixed,
             self.is_moving,

@@ -20,6 +20,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict, deque
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, Literal
 
 from broker.metadata.placement_cost import NOTHING, Cost, Costs, racks_of
@@ -70,8 +71,8 @@ class RangeView:
     current: frozenset[int] = frozenset()
     """The voters that are nearly caught up, and so can take over the leadership at once."""
     leader_since_ms: int = 0
-    wanted: int | None = None
-    """The replication factor, or None for the policy's."""
+    wanted: int = 3
+    """The replication factor."""
     barred: frozenset[int] = frozenset()
     """The nodes that may not be given a replica of this range."""
     is_fixed: bool = False
@@ -90,7 +91,6 @@ class RangeView:
 class Policy:
     """Limits on how many leaders and replicas move at once, and the cooldowns before a balancing move."""
 
-    replication_factor: int = 3
     leader_cooldown_ms: int = 30_000
     """A leadership younger than this is not moved for balance."""
     return_cooldown_ms: int = 10_000
@@ -227,6 +227,7 @@ class _Decision:
         self.led = Counter(one.leader for one in ranges if one.leader is not None and not one.is_metadata)
         """The leaderships per node, including the moves decided so far."""
         self.moves: list[Move] = []
+        self.leader_moves = 0
         self.touched: set[str] = set()
         self.waiting: list[str] = []
         assert len(self.nodes) == len(nodes), "a node is named twice"
@@ -243,6 +244,7 @@ class _Decision:
         self.moves.append(move)
         self.touched.add(move.range)
         if isinstance(move, MoveLeader):
+            self.leader_moves += 1
             self.led[move.source] -= 1
             self.led[move.target] += 1
 
@@ -264,7 +266,7 @@ class _Decision:
     # -- leaders
 
     def _room_for_leaders(self) -> bool:
-        return sum(isinstance(move, MoveLeader) for move in self.moves) < self.policy.max_leader_moves
+        return self.leader_moves < self.policy.max_leader_moves
 
     def _successors(self, one: RangeView) -> list[int]:
         """Return the replicas that could take over the leadership, the least busy first."""
@@ -345,34 +347,37 @@ class _Decision:
     # -- replicas
 
     def _move_replicas(self) -> None:
-        moving = [one for one in self.ranges if not one.is_fixed and self._is_moving(one)]
+        moving: list[RangeView] = []
+        # Ranges that are placed alike have the same costs, so only one of each kind needs to be scored.
+        alike: defaultdict[object, list[RangeView]] = defaultdict(list)
+        for one in self.ranges:
+            if one.is_fixed:
+                continue
+            if one.is_moving or one.learners or len(one.replicas) > one.wanted:
+                moving.append(one)
+            else:
+                alike[one.replicas, one.wanted, one.barred, one.preferred_leader].append(one)
         staying = {
             node.id: node.rack
             for node in self.nodes.values()
             if node.state not in GIVING_UP and not node.is_dead
         }
         held = Counter(node for one in self.ranges for node in one.replicas + one.learners)
-        costs = Costs(staying, held, self.policy.replication_factor)
+        costs = Costs(staying, held)
         for one in moving:
             if one.name not in self.touched:
                 self._continue_move(one, costs)
-        balances = not any(self.down.intersection(one.replicas) for one in self.ranges if not one.is_metadata)
+        balances = all(self.down.isdisjoint(one.replicas) or one.is_metadata for one in self.ranges)
         # A move that has lost its quorum must not keep the other ranges waiting.
         running = sum(not self._lacks_quorum(one) for one in moving)
         for _ in range(self.policy.max_replica_moves - running):
-            found, replaced = self._next_replica_move(costs, balances=balances)
+            found, replaced = self._next_replica_move(alike.values(), costs, balances=balances)
             if found is None:
                 return
             self._move(found)
             costs.held[found.node] += 1 if isinstance(found, AddReplica) else -1
             if replaced is not None:
                 costs.held[replaced] -= 1
-
-    def _wanted(self, one: RangeView) -> int:
-        return self.policy.replication_factor if one.wanted is None else one.wanted
-
-    def _is_moving(self, one: RangeView) -> bool:
-        return one.is_moving or bool(one.learners) or len(one.replicas) > self._wanted(one)
 
     def _continue_move(self, one: RangeView, costs: Costs) -> None:
         """Decide the next step of a range whose replicas are moving."""
@@ -392,7 +397,7 @@ class _Decision:
             return
 
         def order(node: int) -> tuple[tuple[int, ...], bool, Cost, bool, int]:
-            cost = costs.change(one.replicas, _less(one.replicas, node), self._wanted(one))
+            cost = costs.change(one.replicas, _less(one.replicas, node), one.wanted)
             return cost[:3], node not in self.down, cost, node == one.leader, node
 
         self._remove(one, min(choices, key=order))
@@ -403,7 +408,7 @@ class _Decision:
         if node is None or node.state != "up":
             reason = f"{self._why_not(node_id)}, and another node has taken its place"
         else:
-            reason = f"it has {len(one.replicas)} replicas, {self._wanted(one)} are wanted"
+            reason = f"it has {len(one.replicas)} replicas, {one.wanted} are wanted"
         if one.leader != node_id:
             self._move(RemoveReplica(one.name, node_id, reason))
             return
@@ -414,33 +419,28 @@ class _Decision:
             self.waiting.append(f"{one.name}: the replica on node {node_id} goes, but no other can lead yet")
 
     def _next_replica_move(
-        self, costs: Costs, *, balances: bool
+        self, kinds: Iterable[list[RangeView]], costs: Costs, *, balances: bool
     ) -> tuple[AddReplica | RemoveReplica | None, int | None]:
         """Return the new move that lowers the total cost most, if any, and the replica that it will replace."""
         replaced: int | None = None
         best: tuple[Cost, str, int] | None = None
         found: AddReplica | RemoveReplica | None = None
-        first_names: dict[object, str] = {}
-        for one in self.ranges:
-            if one.name in self.touched or one.is_fixed or self._is_moving(one):
+        for kind in kinds:
+            untouched = [one for one in kind if one.name not in self.touched]
+            if not untouched:
                 continue
-            wanted = self._wanted(one)
+            one = min(untouched, key=attrgetter("name"))  # The first name wins a tie.
+            wanted = one.wanted
             candidates = sorted(self.up - one.barred.union(one.replicas))
             lost = [node for node in one.replicas if node not in costs.racks]
             if self._lacks_quorum(one):
                 if lost:
-                    self.waiting.append(
-                        f"{one.name}: its replicas cannot move, because too few of them are up"
-                    )
+                    why = "its replicas cannot move, because too few of them are up"
+                    self.waiting += [f"{other.name}: {why}" for other in untouched]
                 continue
             if not candidates and (lost or len(one.replicas) < wanted):
-                found = found or self._shrink(one, lost)
-                continue
-            # Ranges that are placed alike have the same costs, and the first name wins a tie.
-            placed = one.replicas, wanted, one.barred, one.preferred_leader
-            if first_names.get(placed, one.name) < one.name:
-                continue
-            first_names[placed] = one.name
+                for other in untouched:
+                    found = found or self._shrink(other, lost)
             for target in candidates:
                 for gone in [None] if len(one.replicas) < wanted else one.replicas:
                     goal = (*_less(one.replicas, gone), target)
@@ -464,14 +464,14 @@ class _Decision:
         if lost:
             why = f"its replica on node {lost[0]} should go ({self._why_not(lost[0])}), but no other node can take it"
         else:
-            have = f"{len(one.replicas)} of {self._wanted(one)}"
+            have = f"{len(one.replicas)} of {one.wanted}"
             why = f"it has {have} replicas, and no node is free for one more"
         self.waiting.append(f"{one.name}: {why}")
         return None
 
     def _why_add(self, one: RangeView, gone: int | None, target: int, costs: Costs) -> str:
         if gone is None:
-            return f"it has {len(one.replicas)} of {self._wanted(one)} replicas"
+            return f"it has {len(one.replicas)} of {one.wanted} replicas"
         if gone not in costs.racks:
             return f"in place of node {gone}: {self._why_not(gone)}"
         racks = Counter(costs.racks[node] for node in one.replicas if node in costs.racks)

@@ -28,20 +28,12 @@ class Costs:
         held: The current number of replicas on each node.
     """
 
-    def __init__(
-        self, staying: Mapping[int, str | None], held: Mapping[int, int], replication_factor: int
-    ) -> None:
+    def __init__(self, staying: Mapping[int, str | None], held: Mapping[int, int]) -> None:
         self.racks = racks_of(staying.items())
         self.held = Counter(held)
-        self._wanted = replication_factor
 
-    def change(self, before: Sequence[int], after: Sequence[int], wanted: int | None = None) -> Cost:
-        """Return the change in total cost if a range's replicas go from `before` to `after`. Below `NOTHING` is better.
-
-        Args:
-            wanted: The range's replication factor, if it differs from the default.
-        """
-        wanted = self._wanted if wanted is None else wanted
+    def change(self, before: Sequence[int], after: Sequence[int], wanted: int) -> Cost:
+        """Return the change in total cost if a range goes from `before` to `after`. Below `NOTHING` is better."""
         old, new = self._of_range(before, wanted), self._of_range(after, wanted)
         squares = 0
         for node in set(before) ^ set(after):

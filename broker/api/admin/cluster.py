@@ -101,9 +101,8 @@ def _shown_ranges(node: Controller, call: Call) -> Sequence[RangeStatus]:
 def _plan(node: Controller, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
     """Describe the next steps that placement would take with these nodes."""
     view, ranges = node.cluster, [one.for_placement() for one in statuses]
-    policy = Policy(replication_factor=max((len(one.replicas) for one in ranges), default=1))
     return tuple(
-        forecast(node_registry.views(nodes, view.down_nodes()), ranges, policy, node.scheduler.now_ms())
+        forecast(node_registry.views(nodes, view.down_nodes()), ranges, Policy(), node.scheduler.now_ms())
     )
 
 

@@ -232,12 +232,12 @@ def clusters(draw):
         for number in range(1, count + 1)
     ]
     known = st.lists(st.integers(1, count + 1), min_size=1, max_size=4, unique=True)
-    made = []
+    made, factor = [], draw(st.integers(1, 3))
     for number in range(draw(st.integers(0, 8))):
         replicas = tuple(draw(known))
         leader = draw(st.sampled_from([None, *replicas]))
-        made.append(RangeView(f"t {number}", replicas, leader, current=frozenset(replicas)))
-    return views, made, Policy(replication_factor=draw(st.integers(1, 3)), max_leader_moves=3)
+        made.append(RangeView(f"t {number}", replicas, leader, current=frozenset(replicas), wanted=factor))
+    return views, made, Policy(max_leader_moves=3), factor
 
 
 def applied(move, one):
@@ -282,7 +282,7 @@ def settle(views, made, policy):
 @settings(max_examples=sized(60, soak=150))
 @given(clusters())
 def test_moves_converge_to_a_valid_placement(cluster):
-    views, made, policy = cluster
+    views, made, policy, factor = cluster
     done, after = settle(views, made, policy)
     up = {node.id for node in views if node.state == "up"}
     # No oscillation: no replica is removed twice, and the number of moves is bounded.
@@ -290,11 +290,11 @@ def test_moves_converge_to_a_valid_placement(cluster):
     removed = [(move.range, move.node) for move in done if isinstance(move, RemoveReplica)]
     assert len(set(removed)) == len(removed)
     replicas_before = sum(len(one.replicas) for one in made)
-    assert len(added) <= replicas_before + policy.replication_factor * len(made)
+    assert len(added) <= replicas_before + factor * len(made)
     assert sum(isinstance(move, MoveLeader) for move in done) <= 4 * len(made) + len(added) + 8
-    if len(up) >= policy.replication_factor and len(up) == len(views):
+    if len(up) >= factor and len(up) == len(views):
         for one in after:
-            assert len(one.replicas) == policy.replication_factor
+            assert len(one.replicas) == factor
             assert set(one.replicas) <= up
         if len({node.rack or node.id for node in views}) == 1:
             held = Counter(node for one in after for node in one.replicas)
