@@ -301,7 +301,7 @@ class ClusterMembership:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
         self.generations.tick()
         if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
-            self._share_leaders()
+            node.view.summaries.when_refreshed(self._scheduler, self._share_leaders)
         if (heartbeat := self._heartbeat()) is not None:
             messages.append(heartbeat)
         if self.is_stopping:

@@ -230,7 +230,7 @@ class MemberChanges:
 
         A live node must also have reported each replica as dropped, since only it can do so. See `moves.forgotten`.
         """
-        records = [RangeRecord.of(one.value) for _, one in self._store.scan(keys.RANGES)]
+        records = (RangeRecord.of(one.value) for _, one in self._store.scan(keys.RANGES))
         is_live = node in self._live_nodes()
         return any(
             may_hold(one, node) or (is_live and node in one.left and node not in one.dropped)

@@ -32,6 +32,10 @@ class PlacementContext(Protocol):
 
     def down_nodes(self) -> Collection[int]: ...
 
+    def when_ready(self, then: Callable[[], None]) -> None:
+        """Call `then`, now or later, when `ranges` has little work to do."""
+        ...
+
     def ranges(self) -> Sequence[RangeView]:
         """Return all Raft groups. If it is the object that was returned last time, nothing may have changed in it."""
         ...
@@ -69,7 +73,7 @@ class PlacementDriver:
         self._settled_inputs: tuple[list[NodeView], Policy] | None = None
         """With `_settled_ranges`: the last state that needs no move, now or after any cooldown."""
         self._next_pass_ms = 0
-        Periodic(scheduler, interval_ms, self._tick)
+        Periodic(scheduler, interval_ms, lambda: context.when_ready(self._tick))
         self.plan = Plan()
         """The plan of the last pass, for operators."""
 

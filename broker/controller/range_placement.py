@@ -37,6 +37,7 @@ class RangePlacement:
     ) -> None:
         self._registry = registry
         self._view = view
+        self._scheduler = scheduler
         self._rpc = rpc
         self.held: Callable[[], Collection[int]] = tuple
         """Returns the ranges whose replicas a merge or a reassignment is moving."""
@@ -59,6 +60,9 @@ class RangePlacement:
 
     def down_nodes(self) -> Collection[int]:
         return self._view.down_nodes()
+
+    def when_ready(self, then: Callable[[], None]) -> None:
+        self._view.summaries.when_refreshed(self._scheduler, then)
 
     def ranges(self) -> Sequence[RangeView]:
         metadata = [one.for_placement() for one in self._view.metadata_status()]

@@ -10,6 +10,8 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import islice
+from typing import Final
 
 from broker.controller.merging import Merging
 from broker.controller.range_placement import RangePlacement
@@ -28,6 +30,9 @@ from txn.store import Delete, MetaStore, MetaStoreError, Op, Put
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
+
+TOPICS_PER_PASS: Final = 200
+"""If more topics are being reassigned, they take turns."""
 
 
 class Reassigner:
@@ -53,6 +58,8 @@ class Reassigner:
         """The topics for which a split request is running."""
         self._transfers: set[int] = set()
         """The ranges whose leader was asked to step aside since the last pass."""
+        self._turns = self._all_pending()
+        """The topics that have yet to be advanced in this round."""
         self._free_moves = 0
         """How many more replica moves the current pass may start."""
 
@@ -159,9 +166,11 @@ class Reassigner:
     # Reconciliation.
 
     def reconcile(self) -> None:
-        """Advance every pending reassignment by one step."""
+        """Advance the pending reassignments by one step."""
         self._transfers.clear()
-        topics = list(self._all_pending())
+        topics = list(islice(self._turns, TOPICS_PER_PASS))
+        if len(topics) < TOPICS_PER_PASS:
+            self._turns = self._all_pending()
         if not topics or not self._store.takes():
             return
         states = {node.id: node.state for node in self._nodes()}

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import cache, partial
 from typing import Final
 
 from broker.metadata.moves import dropped, forgotten, ordered, settled
@@ -22,6 +23,8 @@ log = logging.getLogger("sealog")
 REPLICA_MOVES: Final = 4
 """The number of concurrent replica moves. Each copies a whole log, in competition with clients for the leader's disk
 and network. A few at a time keep several leaders busy."""
+DROPS_PER_PASS: Final = 500
+"""How many replicas of removed nodes one pass records as dropped."""
 
 
 class ReplicaMoves:
@@ -48,14 +51,16 @@ class ReplicaMoves:
         self._change(group, lambda record: ordered(record, move))
 
     def reconcile(self) -> None:
+        # A dead node stays a former replica of all its ranges, so those that only wait for it must cost little.
+        is_gone, drops = cache(partial(is_removed, self._store)), 0
         for group in sorted(self._topics.moving):
             record = self._topics.ranges[group]
-            for node in record.left:
-                # A removed node may be dead and never report. Nobody votes for it, so its replica is harmless.
-                if node not in record.dropped and is_removed(self._store, node):
-                    self.dropped(group, node)
-            led = self._led(group)
-            if led is not None:
+            undropped = set(record.left).difference(record.dropped)
+            # A removed node may be dead and never report. Nobody votes for it, so its replica is harmless.
+            for node in filter(is_gone, undropped) if drops < DROPS_PER_PASS else ():
+                self.dropped(group, node)
+                drops += 1
+            if (record.target or not undropped) and (led := self._led(group)) is not None:
                 self._settle(group, led)
 
     def _settle(self, group: int, led: LeaderStatus) -> None:

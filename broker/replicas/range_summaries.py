@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
+from collections import deque
 from collections.abc import Callable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -12,6 +13,10 @@ from broker.metadata.cluster_view import NO_NODE, RangeStatus
 from broker.metadata.placement import RangeView, Usage
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
+from storage.io.clock import Scheduler
+
+REFRESH_STEP: Final = 500
+"""How many summaries `when_refreshed` recomputes per event-loop iteration."""
 
 
 class RangeSummary(NamedTuple):
@@ -39,6 +44,7 @@ class RangeSummaries:
         self._summarize = summarize
         self._changed = changed
         self._summaries: dict[int, RangeSummary] = {}
+        self._stale: deque[int] = deque()
         self._usage = Usage()
         self._digest = 0
         self._statuses: list[RangeStatus] | None = None
@@ -83,8 +89,29 @@ class RangeSummaries:
         self._refresh()
         return self._digest
 
+    def when_refreshed(self, scheduler: Scheduler, then: Callable[[], None]) -> None:
+        """Recompute the changed summaries in steps, and call `then`, whose queries find little left to do.
+
+        The failure of a node changes all its ranges at once, and recomputing them in one go would delay heartbeats.
+        """
+
+        def step() -> None:
+            self._recompute(min(len(self._stale), REFRESH_STEP))
+            if self._stale:
+                scheduler.call_soon(step)
+            else:
+                then()
+
+        self._stale += self._changed()
+        step()
+
     def _refresh(self) -> None:
-        for group in self._changed():
+        self._stale += self._changed()
+        self._recompute(len(self._stale))
+
+    def _recompute(self, count: int) -> None:
+        for _ in range(count):
+            group = self._stale.popleft()
             old, new = self._summaries.get(group), self._summarize(group)
             if old != new:
                 self._replace(group, old, new)

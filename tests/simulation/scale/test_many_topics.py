@@ -8,16 +8,22 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 import broker
+from broker.controller import reassigner
+from broker.metadata.records import put_range
+from broker.replicas import range_summaries
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
     Writer,
     topic_leaderships,
+    topic_ranges,
     write_more,
 )
 from wire.errors import ErrorCode
@@ -118,6 +124,60 @@ def test_the_work_for_one_topic_does_not_grow_with_the_number_of_topics():
     few = create_and_delete()
     create_topics(cluster, [f"topic-{number}" for number in range(TOPICS)])
     assert grown(few, create_and_delete()) == {}
+
+
+def test_summaries_are_recomputed_in_steps_when_all_ranges_change_at_once(monkeypatch):
+    monkeypatch.setattr(range_summaries, "REFRESH_STEP", 4, raising=False)
+    cluster = SimRanges(3)
+    create_topics(cluster, [f"topic-{number}" for number in range(6)])
+    wait_until_quiescent(cluster)
+    cluster.advance(2_000)
+    member = cluster.controller()
+    summarize, steps = member.view.summaries._summarize, [0]
+
+    def counted(group):
+        if not steps[-1]:
+            cluster.scheduler.call_soon(steps.append, 0)
+        steps[-1] += 1
+        return summarize(group)
+
+    member.view.summaries._summarize = counted
+    for group in member.topics.ranges:
+        member.replica_manager.changes.note(group)
+    cluster.advance(2_000)
+    assert sum(steps) >= len(member.topics.ranges)
+    assert max(steps) <= 2 * 4 + 1, "a query adds the metadata group to the last step"
+
+
+def test_ranges_that_wait_for_a_former_replica_cost_the_controller_little():
+    """A dead node is a former replica of every range that it held, until it returns or is removed."""
+    cluster = SimRanges(4)
+    create_topics(cluster, ["t"])
+    member = cluster.controller()
+    controller = member.node.controller
+    ranges = topic_ranges(member)
+    controller.store.apply([put_range(group, replace(one, left=(9,))) for group, one in ranges.items()])
+    cluster.run_until(lambda: member.topics.moving == set(ranges))
+    with counting_lines("broker") as lines:
+        controller.placement.moves.reconcile()
+    assert lines.total() < 10 * len(ranges)
+
+
+def test_a_pass_advances_only_some_of_many_reassignments(monkeypatch):
+    monkeypatch.setattr(reassigner, "TOPICS_PER_PASS", 2, raising=False)
+    cluster = SimRanges(5)
+    names = [f"topic-{number}" for number in range(5)]
+    for name in names:
+        cluster.create_topic(name, 1, factor=1)
+    member = cluster.controller()
+    placement = member.node.controller.partition_placement
+    for name in names:
+        placement.reassign(member.topics.get(name), {0: (0, 1)}, lambda error: None)
+    with mock.patch.object(placement, "_reconcile_topic") as visited:
+        placement.reconcile()
+    assert visited.call_count == 2
+    cluster.run_until(lambda: not placement.groups())
+    assert {one.replicas for one in topic_ranges(member).values()} == {(0, 1)}
 
 
 def outdated_summaries(cluster):

@@ -36,6 +36,9 @@ class Cluster:
     def down_nodes(self):
         return self.silent
 
+    def when_ready(self, then):
+        then()
+
     def ranges(self):
         return list(self.by_name.values())
 
