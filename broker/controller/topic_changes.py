@@ -75,13 +75,6 @@ class ControllerTopics:
     def __iter__(self) -> Iterator[ReplicatedTopic]:
         return iter(self._topics)
 
-    def __len__(self) -> int:
-        return len(self._topics)
-
-    @property
-    def changes(self) -> int:
-        return self._topics.changes
-
     def get(self, name: str) -> ReplicatedTopic | None:
         return self._topics.get(name)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from broker.metadata.records import RangeRecord
@@ -10,7 +10,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.reassignment import ReplicaReassigner
 from broker.replicas.topics import RangeTopics
 from txn import keys
-from txn.store import Change, Event, MetaStore, Snapshot
+from txn.store import Change, Event, MetaStore
 
 
 class RecordWatch:
@@ -46,17 +46,11 @@ class RecordWatch:
     def _on_topics(self, events: list[Event]) -> None:
         deletion_lsn = self._topics.deletion_lsn
         for event in events:
-            if isinstance(event, Snapshot):
-                named = {entry.key[len(keys.TOPICS) :]: entry.record.value for entry in event.entries}
-                for topic in list(self._topics):
-                    if topic.name not in named:
-                        self._topics.topic_is(topic.name, None)
-                for name, value in named.items():
-                    self._topics.topic_is(name, value)
-            else:
-                self._topics.topic_is(event.key[len(keys.TOPICS) :], _value(event))
-                if event.new is None:
-                    self._topics.deletion_lsn = event.lsn
+            known = (keys.topic(topic.name) for topic in self._topics)
+            for key, value in _changes(event, known):
+                self._topics.topic_is(key[len(keys.TOPICS) :], value)
+            if isinstance(event, Change) and event.new is None:
+                self._topics.deletion_lsn = event.lsn
         self._topics.topics_lsn = events[-1].lsn
         if self._topics.deletion_lsn != deletion_lsn:
             self._on_topics_deleted()
@@ -64,18 +58,9 @@ class RecordWatch:
 
     def _on_ranges(self, events: list[Event]) -> None:
         for event in events:
-            if isinstance(event, Snapshot):
-                named = {
-                    keys.parse_range(entry.key): RangeRecord.of(entry.record.value) for entry in event.entries
-                }
-                for group in set(self._topics.ranges) - set(named):
-                    self._range_is(group, None, event.lsn)
-                for group, told in named.items():
-                    self._range_is(group, told, event.lsn)
-            else:
-                value = _value(event)
+            for key, value in _changes(event, map(keys.replicated_range, self._topics.ranges)):
                 record = RangeRecord.of(value) if value is not None else None
-                self._range_is(keys.parse_range(event.key), record, event.lsn)
+                self._range_is(keys.parse_range(key), record, event.lsn)
         self._settle()
 
     def _range_is(self, group: int, record: RangeRecord | None, lsn: int) -> None:
@@ -92,5 +77,9 @@ class RecordWatch:
         self._on_settled()
 
 
-def _value(event: Change) -> Any:
-    return event.new.value if event.new is not None else None
+def _changes(event: Event, known: Iterable[str]) -> list[tuple[str, Any]]:
+    """Return the event's keys with their values, or with None if deleted. A snapshot deletes `known` keys it lacks."""
+    if isinstance(event, Change):
+        return [(event.key, event.new.value if event.new is not None else None)]
+    values = {entry.key: entry.record.value for entry in event.entries}
+    return [*((key, None) for key in known if key not in values), *values.items()]
