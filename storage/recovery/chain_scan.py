@@ -264,7 +264,7 @@ class ChainScan:
     def _take_checkpoint(self, found: Found, limit: int) -> int:
         """Load the segment's checkpoint, if it has one, and return the position at which to start scanning."""
         segment = found.segment
-        known = checkpoint.load(self.disk, self.directory, segment)
+        known = checkpoint.load(self.disk, segment)
         if known is None:
             return HEADER_BLOCK_BYTES
         if known.position > limit:

@@ -263,6 +263,10 @@ class Segment:
 
     # Files.
 
+    @property
+    def directory(self) -> str:
+        return self.path.rpartition("/")[0]
+
     def file(self) -> File:
         """Return the open file. A sealed segment's file is opened on demand and closed by the cache."""
         file = self._file

@@ -20,7 +20,7 @@ import dataclasses
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Literal
@@ -47,7 +47,6 @@ from storage.segment.format import (
     GUARDED_BYTES,
     MEMBERS_FLAG,
     Numbered,
-    checkpoint_name,
     encode_control_entry,
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
@@ -57,12 +56,6 @@ from storage.segment.segment_file import Segment
 from wire.errors import ErrorCode, KafkaError
 
 State = Literal["OPEN", "FAILED", "CLOSED"]
-
-TRANSITIONS: Final[Mapping[State, frozenset[State]]] = {
-    "OPEN": frozenset({"FAILED", "CLOSED"}),
-    "FAILED": frozenset({"CLOSED"}),
-    "CLOSED": frozenset(),
-}
 
 LINGERING_BYTES: Final = 192 << 10
 """A large transaction is flushed in pieces of this size while it is written, so its commit has little left to
@@ -139,12 +132,6 @@ class ChainWriter(RangeChain, ABC):
         """Written entries above the commit index, in order."""
         self._rolled = deque(recovered.rolled)
         self._unsealed = [segment for segment in segments if segment.state != "SEALED"]
-        self._file = self._active.file()
-        """That of the active segment."""
-        self._check_at = 0
-        """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
-        self._retry_roll_at = 0
-        """If a roll could not create its file, the position before which none is due."""
         self._log_lsn = 0
         """The flusher's position: the bytes written, plus one for each truncation."""
         self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
@@ -159,8 +146,8 @@ class ChainWriter(RangeChain, ABC):
         self._gone: list[Segment] = []
         """Removed segments whose files stay open until the flush in flight ends."""
         self._sealer = Sealer(disk, scheduler, self._on_sealed, self.fail)
-        self._checkpointer = checkpoint.Checkpointer(disk, identity.directory)
-        self._checkpointer.follow(self._active)
+        self._checkpointer = checkpoint.Checkpointer(disk)
+        self._activate(self._active)
         self._captured_index = 0
         if self._rolled and self._rolled[0].committed:
             scheduler.call_soon(self._resume_rolls)
@@ -277,7 +264,11 @@ class ChainWriter(RangeChain, ABC):
 
     def _activate(self, segment: Segment) -> None:
         self._active, self._file = segment, segment.file()
-        self._check_at = self._retry_roll_at = 0
+        self._check_at = 0
+        """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
+        self._retry_roll_at = 0
+        """If a roll could not create its file, the position before which none is due."""
+        self._checkpointer.follow(segment)
 
     def _roll_into(self, child: Segment, roll: Roll) -> None:
         """End the active segment, whose last entry is `roll`, and continue in `child`."""
@@ -294,8 +285,6 @@ class ChainWriter(RangeChain, ABC):
         self._numbered.append(child)
         self._unsealed.append(child)
         self._activate(child)
-        self._checkpointer.discard(child.end)
-        self._checkpointer.follow(child)
 
     def expire_producers(self) -> int:
         """Remove producers idle for `producer_ttl_ms` and return their number. Also runs at every roll."""
@@ -323,7 +312,7 @@ class ChainWriter(RangeChain, ABC):
 
     def _on_sealed(self, segment: Segment) -> None:
         with contextlib.suppress(OSError):  # Startup removes the checkpoint if this fails.
-            self._disk.remove(f"{self.directory}/{checkpoint_name(segment.segment_id)}")
+            self._disk.remove(checkpoint.path_of(segment))
         self._unsealed.remove(segment)
         if self._hooks.on_sealed is not None:
             self._hooks.on_sealed(segment.segment_id, segment.end_offsets())
@@ -354,13 +343,16 @@ class ChainWriter(RangeChain, ABC):
         if self._round is not None:
             self._round.cut(segment, cut_at)
             self._round_index = min(self._round_index, self._written_index)
-        self._checkpointer.discard(cut_at)
+        self._checkpointer.discard()
         self._check_at = 0
         self._log_lsn += 1
         return removed
 
     def _drop_child(self, rolled: Rolled) -> None:
-        """Remove the emptied child of a truncated roll. Each removal is flushed, so a power cut leaves no gap."""
+        """Remove the emptied child of a truncated roll. Each removal is flushed, so a power cut leaves no gap.
+
+        It has no checkpoint, because none of its entries was committed.
+        """
         parent, child = rolled.segments
         assert self._rolled[-1] is rolled
         assert self._active is child
@@ -372,11 +364,6 @@ class ChainWriter(RangeChain, ABC):
         self._unsealed.remove(child)
         self._activate(parent)
         parent.change_state("WRITABLE")
-        self._checkpointer.discard(0)
-        self._checkpointer.follow(parent)
-        checkpoint = f"{self.directory}/{checkpoint_name(child.segment_id)}"
-        if self._disk.exists(checkpoint):
-            self._disk.remove(checkpoint)
         self._disk.remove(child.path)
         self._disk.flush_dir(self.directory)
         if self._round is not None:
@@ -438,8 +425,8 @@ class ChainWriter(RangeChain, ABC):
         if (
             active.entries - last.entries >= config.checkpoint_entries
             or active.end - last.position >= config.checkpoint_bytes
-        ) and last.state == "IDLE":
-            last.capture(active, self._partitions, self._transactions_at_end())
+        ) and last.is_idle:
+            last.capture(self._partitions, self._transactions_at_end())
             self._captured_index = self._written_index
 
     def _bytes_to_checkpoint(self) -> int:
@@ -477,11 +464,6 @@ class ChainWriter(RangeChain, ABC):
 
     # Failure and shutdown.
 
-    def _change_state(self, state: State) -> None:
-        if state not in TRANSITIONS[self._state]:
-            raise ValueError(f"a range log that is {self._state} cannot become {state}")
-        self._state = state
-
     def check_readable(self) -> None:
         if self._state == "CLOSED":
             raise self._refusal()
@@ -515,7 +497,7 @@ class ChainWriter(RangeChain, ABC):
             ErrorCode.kafka_storage_error, f"the log in {self.directory} failed: {error}"
         )
         self._failure.__cause__ = error
-        self._change_state("FAILED")
+        self._state = "FAILED"
         if self._hooks.disk_guard is not None:
             self._hooks.disk_guard.note_error(error)
         callbacks = self._stop(self._failure)
@@ -542,7 +524,7 @@ class ChainWriter(RangeChain, ABC):
             else:
                 self._write_close_checkpoint()
         was_open = self._state == "OPEN"
-        self._change_state("CLOSED")
+        self._state = "CLOSED"
         if was_open:
             refusal = self._refusal()
             notify_all_callbacks(self._scheduler, self._stop(refusal), None if flush else refusal)
@@ -572,7 +554,7 @@ class ChainWriter(RangeChain, ABC):
         if self._wants_close_checkpoint() and not self._uncommitted:
             packed = checkpoint.capture(self._active, self._partitions, self._transactions_at_end())
             with contextlib.suppress(OSError):
-                checkpoint.write_now(self._disk, self.directory, self._active, packed)
+                checkpoint.write_now(self._disk, self._active, packed)
 
 
 def make_child(

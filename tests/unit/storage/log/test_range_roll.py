@@ -279,13 +279,3 @@ def test_failed_write_at_the_switch_fails_the_range() -> None:
     owner.scheduler.run_until_idle()
     for segment in owner.log.segments:
         assert segment.segment_id == 1
-
-
-def test_impossible_transitions_raise() -> None:
-    owner = quick_owner()
-    owner.log.close()
-    for part in (owner.log._checkpointer,):
-        with pytest.raises(ValueError, match="cannot become"):
-            part.stop()
-    with pytest.raises(ValueError, match="cannot become"):
-        owner.log._change_state("OPEN")

@@ -441,13 +441,13 @@ def test_checkpoint_that_fails_harms_nothing(kind: str) -> None:
 
 def test_checkpoint_of_another_segment_is_ignored() -> None:
     owner = make(10)
-    packed = checkpoint.capture(owner.log.active, [])
-    checkpoint.write_now(owner.disk, DIRECTORY, owner.log.active, packed)
-    loaded = checkpoint.load(owner.disk, DIRECTORY, owner.log.active)
+    packed = checkpoint.capture(owner.log.active, [], checkpoint.Transactions({}, b""))
+    checkpoint.write_now(owner.disk, owner.log.active, packed)
+    loaded = checkpoint.load(owner.disk, owner.log.active)
     assert loaded is not None
     assert loaded.position == owner.log.active.end
     owner.log.active.salt ^= 1
-    assert checkpoint.load(owner.disk, DIRECTORY, owner.log.active) is None
+    assert checkpoint.load(owner.disk, owner.log.active) is None
 
 
 # Chains.
