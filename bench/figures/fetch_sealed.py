@@ -18,7 +18,7 @@ from storage.io.disk import File
 from storage.io.real_disk import RealDisk
 from storage.log.partition import PartitionLog
 from storage.log.reader import read
-from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
+from storage.recovery.replica_recovery import ReplicaRecovery
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import LogConfig, RangeIdentity
 
@@ -139,9 +139,9 @@ def _measure(folder: Path, load: JavaLoad, width: int, megabytes: int, batch_byt
 
 def _open(disk: RealDisk) -> list[PartitionLog]:
     ((group, record),) = (one for one in Metadata(disk).ranges.items() if one[1].topic == TOPIC)
-    identity = RangeIdentity(directory(group), record.id, record.first, record.last, ANY_TERM)
+    identity = RangeIdentity(directory(group), record.id, record.first, record.last)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
-    scan.scan_chain(None)
+    scan.scan_chain()
     for log in scan.partitions:
         log.high_watermark = log.end_offset
     return scan.partitions

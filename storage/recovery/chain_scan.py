@@ -70,6 +70,13 @@ class Found:
     """From the segment's checkpoint."""
 
 
+def empty_partitions(identity: RangeIdentity, config: LogConfig) -> list[PartitionLog]:
+    budget = ProducerBudget(config.max_producers, config.producer_idle_ms)
+    return [
+        PartitionLog(number, 0, ProducerStates(budget)) for number in range(identity.first, identity.last + 1)
+    ]
+
+
 class ChainScan:
     """A read-only scan of the files of the range `identity`."""
 
@@ -89,7 +96,6 @@ class ChainScan:
         readonly: bool = False,
     ) -> None:
         self.disk = disk
-        self.identity = identity
         self.directory = identity.directory
         self.topic_id = identity.topic_id
         self.first = identity.first
@@ -99,11 +105,7 @@ class ChainScan:
         self.now_ms = now_ms
         self.readonly = readonly
         self.report = RecoveryReport()
-        self.budget = ProducerBudget(config.max_producers, config.producer_idle_ms)
-        self.partitions = [
-            PartitionLog(partition, 0, ProducerStates(self.budget))
-            for partition in range(self.first, self.last + 1)
-        ]
+        self.partitions = empty_partitions(identity, config)
         self.known: set[int] = set()
         """The partitions whose next offset is known, and must be matched by their next entry."""
         self.found: list[Found] = []

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from storage.io.disk import Disk, join
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import named_chain
-from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
+from storage.recovery.replica_recovery import ReplicaRecovery
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     HEADER_BLOCK_BYTES,
@@ -75,10 +75,10 @@ def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
         return Judged(
             {f"{before}{name}": "a snapshot from another replica replaces it" for name in replaced}, None
         )
-    identity = RangeIdentity(folder, header.topic_id, header.first, header.last, ANY_TERM)
+    identity = RangeIdentity(folder, header.topic_id, header.first, header.last)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
-        scan.scan_chain(None)
+        scan.scan_chain()
     except CorruptLog as error:
         return Judged({}, error)
     finally:

@@ -12,26 +12,24 @@ Invariants:
 
 from __future__ import annotations
 
-import dataclasses
 import uuid
 from collections import deque
 from collections.abc import Callable, Mapping
-from typing import Final
+from contextlib import closing, suppress
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, join
-from storage.log.partition import PartitionLog
-from storage.log.replicated.chain_writer import Recovered, make_child
 from storage.log.replicated.compacted_names import generation_of, read_names
-from storage.log.replicated.entry_reader import read_entries
+from storage.log.replicated.entry_reader import read_roll
 from storage.log.replicated.install_snapshot import take_over
+from storage.log.replicated.range_chain import Recovered
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.transactions import RangeTransactions
-from storage.recovery.chain_scan import ChainScan, Found, RecoveryReport
+from storage.recovery.chain_scan import ChainScan, Found, RecoveryReport, empty_partitions
 from storage.recovery.repair import repair
 from storage.segment.cache import SegmentCache
-from storage.segment.files import flush_first
+from storage.segment.files import delete_files, flush_first
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
@@ -49,11 +47,8 @@ from storage.segment.format import (
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
 from storage.segment.payloads import BadPayload, Roll, decode, decode_transaction_entry
-from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
-
-ANY_TERM: Final = (1 << 32) - 1
 
 
 class ReplicaRecovery(ChainScan):
@@ -64,14 +59,14 @@ class ReplicaRecovery(ChainScan):
     commit_index = 0
     """The last index known to be committed, because it is in a sealed segment or covered by a checkpoint."""
 
-    def scan_chain(self, start_offsets: Mapping[int, int] | None) -> None:
+    def scan_chain(self) -> None:
         """Scan the chain from its oldest segment. Raises CorruptLog or OSError."""
         self.uncommitted: deque[Uncommitted] = deque()
         self.unreadable: dict[int, CorruptLog] = {}
         """The files without a valid header block, by the segment id in their name."""
         self.names = read_names(self.disk, self.directory)
-        self.rolls: dict[int, Rolled] = {}
-        """The rolls of unsealed parents, by parent id."""
+        self.rolls: list[Rolled] = []
+        """The rolls of unsealed parents."""
         self.retired_at = 0
         self.transactions = RangeTransactions({log.partition: log.transactions for log in self.partitions})
         self._footers: list[Segment] = []
@@ -84,14 +79,13 @@ class ReplicaRecovery(ChainScan):
         if oldest.numbered.first_index == 1:
             self.take_ancestors()
             self._footers = [one for one in self.before if one.segment_id in self.ancestry.lasts]
-            start_offsets = self.ancestry.ends or start_offsets
         else:
             self.ancestry = self.ancestry.with_segments(())
         next_id: int | None = oldest.segment_id
         if not oldest.parents:
             # Otherwise retention has dropped the start of the log, and the first offsets in the files are trusted.
             for partition in sorted(set(range(self.first, self.last + 1)) - self.known):
-                self._know(partition, (start_offsets or {}).get(partition, 0))
+                self._know(partition, self.ancestry.ends.get(partition, 0))
         for log in self.partitions:
             log.high_watermark = log.end_offset
         while next_id is not None:
@@ -101,8 +95,9 @@ class ReplicaRecovery(ChainScan):
             self._check_identity(found.segment)
             is_sealed = found.segment.state == "SEALED"
             next_id = self._take_sealed(found, headers) if is_sealed else self._scan_numbered(found, headers)
-        self._link()
-        self._find_end()
+        # Only one segment follows a retire entry.
+        if len(self.found) > 1 and read_roll(parent := self.found[-2].segment).retires:
+            self.retired_at = parent.numbering.last_index
         self._check_left_over(headers)
         self._judge()
         self._load_aborted()
@@ -114,22 +109,6 @@ class ReplicaRecovery(ChainScan):
                 log = self.partitions[partition - self.first]
                 if last >= log.log_start_offset:
                     log.transactions.add_aborted(producer_id, first, last)
-
-    def _find_end(self) -> None:
-        """Detect a retired range. Its retire entry ends the second-to-last segment, as only one segment follows it."""
-        if len(self.found) < 2:
-            return
-        segment = self.found[-2].segment
-        index = segment.numbering.last_index
-        entry = read_entries(segment, index, index, 1)[0]
-        if isinstance(roll := decode(entry.payload, entry.term, check=False), Roll) and roll.retires:
-            self.retired_at = index
-
-    def _link(self) -> None:
-        for found, after in zip(self.found, self.found[1:], strict=False):
-            if found.segment.state != "SEALED":
-                found.segment.change_state("FULL")
-                self.rolls[found.segment.segment_id].segments = (found.segment, after.segment)
 
     def _check_left_over(self, headers: Mapping[int, HeaderBlock]) -> None:
         """Check that unreachable files hold nothing committed. They must come from lost or truncated rolls."""
@@ -219,7 +198,7 @@ class ReplicaRecovery(ChainScan):
         self.uncommitted.clear()
         for log in self.partitions:
             log.high_watermark = log.end_offset
-        for rolled in self.rolls.values():
+        for rolled in self.rolls:
             rolled.committed = True
 
     def _scan_numbered(self, found: Found, headers: Mapping[int, HeaderBlock]) -> int | None:
@@ -299,26 +278,25 @@ class ReplicaRecovery(ChainScan):
             raise CorruptLog(segment.path, entry.position, str(error)) from error
         if not isinstance(roll, Roll):
             raise CorruptLog(segment.path, entry.position, "a roll that names no segment")
-        record.roll = self.rolls[segment.segment_id] = Rolled(self.partitions)
+        record.roll = Rolled(segment, self.partitions)
+        self.rolls.append(record.roll)
+        segment.change_state("FULL")
         if roll.child_id not in headers:
             if self.readonly:
                 return None
-            self._recreate_child(segment, roll, entry, record)
+            self._recreate_child(segment, roll, record)
         return roll.child_id
 
-    def _recreate_child(self, segment: Segment, roll: Roll, entry: ControlEntry, record: Uncommitted) -> None:
+    def _recreate_child(self, segment: Segment, roll: Roll, record: Uncommitted) -> None:
         """Recreate the missing child of a roll entry. That is safe unless the child is known to have been durable."""
         path = f"{self.directory}/{segment_name(roll.child_id)}"
         if self.durable_ends.get(roll.child_id, 0):
             raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
         if self.disk.exists(path):
             self.disk.remove(path)
-        child = make_child(
-            self.disk, self.identity, segment, roll, record.index, entry.term, self.config, self.cache
-        )
-        child.file().flush()
+        with closing(segment.create_child(roll, record.index, record.term, self.config)) as child:
+            child.file().flush()
         self.disk.flush_dir(self.directory)
-        child.close()
 
 
 def open_replica(
@@ -332,7 +310,6 @@ def open_replica(
     hooks: RangeHooks,
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
-    start_offsets: Mapping[int, int] | None = None,
     durable_ends: Mapping[int, int] | None = None,
     has_all_writes: bool = False,
     is_flushed: bool = False,
@@ -342,7 +319,6 @@ def open_replica(
     An interrupted snapshot installation is completed first.
 
     Args:
-        start_offsets: The initial offsets of a range that did not start at 0.
         durable_ends: For each segment id, the file position known to be durable.
         has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
             damage, unless a killed process can have left it.
@@ -355,35 +331,30 @@ def open_replica(
     config = config or LogConfig()
     cache = cache or SegmentCache()
     take_over(disk, directory, config)
-    identity = RangeIdentity(directory, topic_id, first, last, ANY_TERM)
+    identity = RangeIdentity(directory, topic_id, first, last)
     opening = ReplicaRecovery(disk, identity, config, cache, scheduler.now_ms())
     try:
         opening.durable_ends = durable_ends or {}
         opening.has_all_writes = has_all_writes
-        opening.scan_chain(start_offsets)
+        opening.scan_chain()
         repair(opening, opening.durable_ends, is_flushed=is_flushed)
     except BaseException:
         opening.close()
         raise
-    segments = opening.segments
-    rolled = [
-        opening.rolls[segment.segment_id] for segment in segments if segment.segment_id in opening.rolls
-    ]
     recovered = Recovered(
-        segments,
+        identity,
+        config,
+        opening.segments,
         opening.partitions,
         opening.commit_index,
         opening.uncommitted,
-        rolled,
+        opening.rolls,
         opening.ancestry,
+        opening.names,
         opening.retired_at,
         opening.transactions,
     )
-    log = RangeReplica(
-        disk, scheduler, dataclasses.replace(identity, term=0), hooks, config, cache, recovered
-    )
-    log.names = opening.names
-    return log, opening.report
+    return RangeReplica(disk, scheduler, hooks, recovered), opening.report
 
 
 def create_replica(
@@ -401,7 +372,6 @@ def create_replica(
     hooks: RangeHooks,
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
-    start_offsets: Mapping[int, int] | None = None,
 ) -> None:
     """Create a replica's directory and first segment, and call `done(replica, None)` once they are durable.
 
@@ -410,7 +380,7 @@ def create_replica(
     """
     config = config or LogConfig()
     cache = cache or SegmentCache()
-    identity = RangeIdentity(directory, topic_id, first, last, 0)
+    identity = RangeIdentity(directory, topic_id, first, last)
     try:
         disk.make_dir(directory)
         numbered = Numbered(1, 0, members)
@@ -419,17 +389,15 @@ def create_replica(
         scheduler.call_soon(done, None, error)
         return
     segment.durable_end = segment.end
-    budget = ProducerBudget(config.max_producers, config.producer_idle_ms)
-    partitions = [
-        PartitionLog(partition, (start_offsets or {}).get(partition, 0), ProducerStates(budget))
-        for partition in range(first, last + 1)
-    ]
 
     def flushed(error: OSError | None) -> None:
-        if error is not None:
-            done(None, error)
+        if error is None:
+            recovered = Recovered(identity, config, [segment], empty_partitions(identity, config))
+            done(RangeReplica(disk, scheduler, hooks, recovered), None)
             return
-        log = RangeReplica(disk, scheduler, identity, hooks, config, cache, Recovered([segment], partitions))
-        done(log, None)
+        segment.close()
+        with suppress(OSError):
+            delete_files(disk, directory)
+        done(None, error)
 
-    flush_first(disk, segment, directory, flushed)
+    flush_first(disk, segment, flushed)

@@ -1,13 +1,11 @@
 """Creates and cleans up range directories.
 
-Once all flushes of `start_dir_chain` complete, the directory and its ancestors survive a power cut. Files that
-sealog did not create are never removed.
+Files that sealog did not create are never removed.
 """
 
 from __future__ import annotations
 
-import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from storage.io.disk import Disk, FlushDone
 from storage.segment.format import (
@@ -41,37 +39,22 @@ def ancestors(directory: str) -> list[str]:
     return found
 
 
-def start_dir_chain(disk: Disk, directory: str, done: Callable[[OSError | None], None]) -> int:
-    """Flush a directory and all its ancestors in the background. Returns how many times `done` will be called.
+def flush_first(disk: Disk, segment: Segment, done: FlushDone) -> None:
+    """Flush a new range's first segment and its directory in the background, then call `done` with the first error.
 
-    All ancestors are flushed, because an existing directory's entry may not be durable yet.
+    All ancestors are flushed too, because an existing directory's entry may not be durable yet.
     """
-    paths = ancestors(directory)
-    for path in paths:
-        disk.start_flush_dir(path, done)
-    return len(paths)
-
-
-def flush_first(disk: Disk, segment: Segment, directory: str, done: Callable[[OSError | None], None]) -> None:
-    """Flush a new range's first segment and its directory chain, then call `done`. A failure removes the segment."""
-    errors: list[OSError] = []
-    awaited = 1 + len(ancestors(directory))
+    paths = ancestors(segment.directory)
+    results: list[OSError | None] = []
 
     def flushed(error: OSError | None) -> None:
-        nonlocal awaited
-        awaited -= 1
-        if error is not None:
-            errors.append(error)
-        if awaited:
-            return
-        if errors:
-            segment.close()
-            with contextlib.suppress(OSError):
-                delete_files(disk, directory)
-        done(errors[0] if errors else None)
+        results.append(error)
+        if len(results) > len(paths):
+            done(next(filter(None, results), None))
 
     disk.start_flush(segment.file(), flushed)
-    start_dir_chain(disk, directory, flushed)
+    for path in paths:
+        disk.start_flush_dir(path, flushed)
 
 
 def files_of(disk: Disk, segment_path: str) -> list[str]:

@@ -21,8 +21,6 @@ class RangeIdentity:
     topic_id: uuid.UUID
     first: int
     last: int
-    term: int
-    """The leader's term, written into every batch as its leader epoch. It never decreases."""
 
 
 class RangeHooks(NamedTuple):

@@ -27,8 +27,6 @@ _RETIRE_TAG: Final = 3
 _TRANSACTION_TAG: Final = b"\x04"
 BATCH_AT: Final = _BATCH.size
 
-pack_batch_head: Final = _BATCH.pack
-
 
 class BadPayload(ValueError):
     """A Raft entry's payload is malformed or damaged."""
@@ -112,8 +110,8 @@ def is_batch(payload: bytes) -> bool:
     return len(payload) > 0 and payload[0] == _BATCH_TAG
 
 
-def decode(payload: bytes, term: int, *, check: bool = True) -> Content:
-    """Decode a payload. Set `check` to False to skip the batch CRC for locally created entries. Raises BadPayload."""
+def decode(payload: bytes, term: int) -> Content:
+    """Decode a payload. Raises BadPayload."""
     if len(payload) == _ROLL.size and payload[0] in (_ROLL_TAG, _RETIRE_TAG):
         tag, child_id, created_ms = _ROLL.unpack(payload)
         return Roll(child_id, created_ms, tag == _RETIRE_TAG)
@@ -127,8 +125,7 @@ def decode(payload: bytes, term: int, *, check: bool = True) -> Content:
         header = parse_header(data)
         if header.size_bytes != len(data) or header.leader_epoch != term:
             raise BadPayload(f"a batch of term {header.leader_epoch} in an entry of term {term}")
-        if check:
-            check_crc(data, header)
+        check_crc(data, header)
     except KafkaError as error:
         raise BadPayload(f"an entry with a damaged batch ({error.message})") from error
     return Batch(partition, txn_seq, header, data)

@@ -34,6 +34,7 @@ from storage.segment.format import (
 from storage.segment.index import BYTES_PER_RUN, OffsetIndex
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import BYTES_PER_POSITION, Numbering
+from storage.segment.payloads import Roll
 
 REWRITE_BYTES: Final = 4 << 20
 
@@ -166,7 +167,7 @@ class Segment:
             segment_id,
             identity.first,
             identity.last,
-            identity.term,
+            numbered.previous_term,
             created_ms,
             parents,
             numbered=numbered,
@@ -182,6 +183,22 @@ class Segment:
         segment = cls(disk, path, decode_header_block(block, path), file, cache, "WRITABLE")
         segment.allocated = HEADER_BLOCK_BYTES + config.preallocate_first_bytes
         return segment
+
+    def create_child(self, roll: Roll, index: int, term: int, config: LogConfig) -> Segment:
+        """Like `create`, for the segment that the roll entry at `index` names. It is identical on every replica."""
+        header = self.header
+        identity = RangeIdentity(self.directory, header.topic_id, header.first, header.last)
+        numbered = Numbered(index + 1, term, self.members_at_end)
+        return Segment.create(
+            self._disk,
+            identity,
+            roll.child_id,
+            (self.segment_id,),
+            roll.created_ms,
+            config,
+            self._cache,
+            numbered,
+        )
 
     @classmethod
     def open(
@@ -295,6 +312,12 @@ class Segment:
         self.release_file()
 
     # Filling.
+
+    @property
+    def members_at_end(self) -> bytes:
+        """The encoded Raft membership after the last entry."""
+        changes = self.numbering.members
+        return changes[-1][1] if changes else self.header.numbered.members
 
     def change_state(self, state: State) -> None:
         if state not in TRANSITIONS[self.state]:

@@ -25,8 +25,7 @@ from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
 from storage.log.replicated import ancestry
 from storage.log.replicated.install_snapshot import is_taking_over
-from storage.log.replicated.range_chain import members_at_end
-from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery
+from storage.recovery.replica_recovery import ReplicaRecovery
 from storage.segment.cache import SegmentCache
 from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import LogConfig, RangeIdentity
@@ -172,10 +171,10 @@ class Replica:
 @contextmanager
 def scanned(disk: Disk, folder: str, topic_id: UUID, first: int, last: int) -> Iterator[ReplicaRecovery]:
     """Scan a replica without changing it, and treat all its entries as committed. Raises CorruptLog or OSError."""
-    identity = RangeIdentity(folder, topic_id, first, last, ANY_TERM)
+    identity = RangeIdentity(folder, topic_id, first, last)
     scan = ReplicaRecovery(disk, identity, LogConfig(), SegmentCache(), 0, readonly=True)
     try:
-        scan.scan_chain(None)
+        scan.scan_chain()
         for record in scan.uncommitted:
             record.commit(scan.transactions)
         yield scan
@@ -192,7 +191,7 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
             numbering.last_index,
             numbering.last_term if numbering.last_term is not None else header.previous_term,
             _term_at(own, scan.commit_index),
-            membership.decode(members_at_end(own[-1])),
+            membership.decode(own[-1].members_at_end),
             {log.partition: log.end_offset for log in scan.partitions},
             scan.retired_at > 0,
             {key: scan.transactions.is_prepared(key) for key in scan.transactions.unresolved()},

@@ -24,27 +24,24 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgpack
 
 from storage.io.disk import Disk, File, join
-from storage.io.small_files import read_file, then, with_crc, without_crc
+from storage.io.small_files import read_file, with_crc, without_crc
 from storage.log.replicated.compacted_names import (
     Compacted,
     Names,
     Slot,
     generation_of,
-    packed_names,
-    write_durably,
 )
 from storage.segment.cache import SegmentCache
-from storage.segment.files import delete_files, start_dir_chain
+from storage.segment.files import delete_files
 from storage.segment.format import (
     ANCESTORS_NAME,
-    COMPACTED_NAME,
     HEADER_BLOCK_BYTES,
     CorruptLog,
     segment_name,
@@ -57,7 +54,6 @@ CHECK_STEP_BYTES: Final = 1 << 20
 
 Span = tuple[int, int]
 """(first, last) partition."""
-Done = Callable[[OSError | None], None]
 
 
 class Ancestor(NamedTuple):
@@ -252,41 +248,6 @@ def begin(disk: Disk, directory: str) -> None:
     """Create an empty directory for a new range, removing any earlier attempt. Raises OSError."""
     delete_files(disk, directory)
     disk.make_dir(directory)
-
-
-def link_all(disk: Disk, directory: str, before: Before, done: Done) -> None:
-    """Hard-link the ancestors into the directory and store their compaction state, then call `done`. Raises
-    OSError.
-    """
-    for one in before.ancestry.segments:
-        disk.link(before.paths[one.file], f"{directory}/{one.name}")
-
-    if before.names:
-        write_durably(disk, directory, COMPACTED_NAME, packed_names(before.names), done)
-    else:
-        done(None)
-
-
-def finish(disk: Disk, directory: str, ancestry: Ancestry, first: Segment, done: Done) -> None:
-    """Complete a new range's directory in the background by flushing it and writing `ancestors`.
-
-    All ancestors must be present and durable, and `first` is the range's only own segment. After an error the
-    directory may or may not be complete; startup recreates an incomplete one.
-    """
-    waiting = 1
-    failed: OSError | None = None
-
-    def flushed(error: OSError | None) -> None:
-        nonlocal waiting, failed
-        waiting -= 1
-        failed = failed or error
-        if not waiting:
-            then(lambda: write_durably(disk, directory, ANCESTORS_NAME, ancestry.packed(), done), done)(
-                failed
-            )
-
-    disk.start_flush(first.file(), flushed)
-    waiting += start_dir_chain(disk, directory, flushed)
 
 
 def keep_partitions(segment: Segment, spans: Sequence[Span]) -> None:

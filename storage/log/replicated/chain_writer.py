@@ -16,16 +16,14 @@ Everything runs on one thread. Callbacks are never run by the call that register
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import math
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, Literal
 
-from msgspec import Struct
 from typing_extensions import Buffer
 
 from storage.io.clock import Scheduler
@@ -34,22 +32,18 @@ from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import GroupFlusher, Outcome, notify_all_callbacks
 from storage.log import checkpoint
 from storage.log.flush_round import FlushRound
-from storage.log.partition import PartitionLog
-from storage.log.replicated.ancestry import NONE, Ancestry
-from storage.log.replicated.range_chain import RangeChain, members_at_end
+from storage.log.replicated.range_chain import RangeChain, Recovered
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
 from storage.log.sealer import Sealer
 from storage.log.transactions import RangeTransactions
-from storage.segment.cache import SegmentCache
 from storage.segment.entry_framing import JOIN_BELOW_BYTES, EntryFramer
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,
     MEMBERS_FLAG,
-    Numbered,
     encode_control_entry,
 )
-from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
+from storage.segment.layout import RangeHooks
 from storage.segment.numbering import NORMAL, EntryLike
 from storage.segment.payloads import Roll, is_batch
 from storage.segment.segment_file import Segment
@@ -77,46 +71,13 @@ The batch gets its base offset and leader epoch when it is written.
 """
 
 
-class Recovered(Struct):
-    """What a range has when it is opened. The defaults describe a new one."""
-
-    segments: list[Segment]
-    partitions: list[PartitionLog]
-    commit_index: int = 0
-    uncommitted: Iterable[Uncommitted] = ()
-    """The entries that are not known to be committed."""
-    rolled: Iterable[Rolled] = ()
-    """The rolls whose parents are not sealed."""
-    ancestry: Ancestry = NONE
-    retired_at: int = 0
-    transactions: RangeTransactions | None = None
-
-
 class ChainWriter(RangeChain, ABC):
     """The files of a range. `RangeReplica` decides what is written and what is committed."""
 
-    def __init__(
-        self,
-        disk: Disk,
-        scheduler: Scheduler,
-        identity: RangeIdentity,
-        hooks: RangeHooks,
-        config: LogConfig,
-        cache: SegmentCache,
-        recovered: Recovered,
-    ) -> None:
-        segments, partitions = recovered.segments, recovered.partitions
-        super().__init__(
-            identity,
-            config,
-            segments,
-            partitions,
-            recovered.commit_index,
-            recovered.ancestry,
-            recovered.retired_at,
-        )
+    def __init__(self, disk: Disk, scheduler: Scheduler, hooks: RangeHooks, recovered: Recovered) -> None:
+        super().__init__(recovered)
         self.transactions = recovered.transactions or RangeTransactions(
-            {log.partition: log.transactions for log in partitions}
+            {log.partition: log.transactions for log in self._partitions}
         )
         """The unresolved transactions of the committed log."""
         self.flush_ms = 0.0
@@ -124,17 +85,16 @@ class ChainWriter(RangeChain, ABC):
         self._disk = disk
         self._scheduler = scheduler
         self._hooks = hooks
-        self._cache = cache
         self._state: State = "OPEN"
         self._failure: KafkaError | None = None
         self._framer = EntryFramer()
         self._uncommitted = deque(recovered.uncommitted)
         """Written entries above the commit index, in order."""
         self._rolled = deque(recovered.rolled)
-        self._unsealed = [segment for segment in segments if segment.state != "SEALED"]
+        self._unsealed = [segment for segment in self._segments if segment.state != "SEALED"]
         self._log_lsn = 0
         """The flusher's position: the bytes written, plus one for each truncation."""
-        self._flusher = GroupFlusher(scheduler, self, config.flush_linger_ms)
+        self._flusher = GroupFlusher(scheduler, self, self.config.flush_linger_ms)
         self._flusher.lingering_bytes = LINGERING_BYTES
         self._round: FlushRound | None = None
         self._round_index = self._written_index = self.last_index
@@ -257,11 +217,6 @@ class ChainWriter(RangeChain, ABC):
 
     # Rolls.
 
-    def _make_child(self, roll: Roll, index: int, term: int) -> Segment:
-        return make_child(
-            self._disk, self.identity, self._active, roll, index, term, self.config, self._cache
-        )
-
     def _activate(self, segment: Segment) -> None:
         self._active, self._file = segment, segment.file()
         self._check_at = 0
@@ -276,8 +231,7 @@ class ChainWriter(RangeChain, ABC):
         self._folder_is_new = True
         parent.change_state("FULL")
         self.expire_producers()
-        rolled = self._uncommitted[-1].roll = Rolled(self._partitions)
-        rolled.segments = (parent, child)
+        rolled = self._uncommitted[-1].roll = Rolled(parent, self._partitions)
         if roll.retires:
             self._retired_at = self._written_index
         self._rolled.append(rolled)
@@ -293,7 +247,7 @@ class ChainWriter(RangeChain, ABC):
 
     def _roll_committed(self, rolled: Rolled) -> None:
         rolled.committed = True
-        parent = rolled.segments[0]
+        parent = rolled.parent
         if parent.durable_end < parent.end:
             self._flusher.request(self._log_lsn)  # Its footer has to wait for that.
         if self._hooks.on_rolled is not None:
@@ -304,7 +258,7 @@ class ChainWriter(RangeChain, ABC):
         if self._sealer.state != "IDLE" or not self._rolled or not self._rolled[0].committed:
             return
         rolled = self._rolled.popleft()
-        parent = rolled.segments[0]
+        parent = rolled.parent
         # The footer records every partition's end offset, even if it wrote nothing to this segment.
         for partition, end_offset in rolled.ends.items():
             parent.index_of(partition, end_offset)
@@ -353,9 +307,8 @@ class ChainWriter(RangeChain, ABC):
 
         It has no checkpoint, because none of its entries was committed.
         """
-        parent, child = rolled.segments
+        parent, child = rolled.parent, self._active
         assert self._rolled[-1] is rolled
-        assert self._active is child
         if self._retired_at == parent.numbering.last_index:
             self._retired_at = 0
         self._rolled.pop()
@@ -555,29 +508,3 @@ class ChainWriter(RangeChain, ABC):
             packed = checkpoint.capture(self._active, self._partitions, self._transactions_at_end())
             with contextlib.suppress(OSError):
                 checkpoint.write_now(self._disk, self._active, packed)
-
-
-def make_child(
-    disk: Disk,
-    identity: RangeIdentity,
-    parent: Segment,
-    roll: Roll,
-    index: int,
-    term: int,
-    config: LogConfig,
-    cache: SegmentCache,
-) -> Segment:
-    """Create the segment that the roll entry at `index` names. Its header is identical on every replica.
-
-    Raises OSError.
-    """
-    return Segment.create(
-        disk,
-        dataclasses.replace(identity, term=term),
-        roll.child_id,
-        (parent.segment_id,),
-        roll.created_ms,
-        config,
-        cache,
-        Numbered(index + 1, term, members_at_end(parent)),
-    )

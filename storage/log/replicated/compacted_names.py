@@ -10,16 +10,14 @@ a CRC.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import msgpack
 
-from storage.io.disk import Disk, join
+from storage.io.disk import Disk, FlushDone, join
 from storage.io.small_files import read_file, replace_file, then, with_crc, without_crc, write_anew
 from storage.segment.format import COMPACTED_NAME, TEMPORARY_SUFFIX, CorruptLog, unpack
-
-Done = Callable[[OSError | None], None]
 
 
 class Compacted(NamedTuple):
@@ -87,7 +85,7 @@ def read_checked(disk: Disk, directory: str, name: str) -> Any:
     return unpack(body)
 
 
-def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
+def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: FlushDone) -> None:
     """Write a file under its temporary name and call `done` after a background flush. Raises OSError.
 
     A failure does not affect the existing file.
@@ -105,7 +103,7 @@ def write_temporary(disk: Disk, directory: str, name: str, data: bytes, done: Do
         raise
 
 
-def name_durably(disk: Disk, directory: str, name: str, done: Done) -> None:
+def name_durably(disk: Disk, directory: str, name: str, done: FlushDone) -> None:
     """Rename the file from `write_temporary` into place and call `done` after a background directory flush.
 
     After an error, a restart may find either the old or the new file. Raises OSError.
@@ -115,7 +113,7 @@ def name_durably(disk: Disk, directory: str, name: str, done: Done) -> None:
     disk.start_flush_dir(directory, done)
 
 
-def write_durably(disk: Disk, directory: str, name: str, data: bytes, done: Done) -> None:
+def write_durably(disk: Disk, directory: str, name: str, data: bytes, done: FlushDone) -> None:
     """Run `write_temporary` and then `name_durably`. Raises OSError."""
     write_temporary(
         disk, directory, name, data, then(lambda: name_durably(disk, directory, name, done), done)

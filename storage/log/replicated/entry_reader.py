@@ -22,7 +22,7 @@ from storage.segment.format import (
     entry_is_valid,
 )
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_BYTES, Entry
-from storage.segment.payloads import encode_batch
+from storage.segment.payloads import Roll, decode, encode_batch
 from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, check_crc, parse_header
@@ -76,6 +76,15 @@ def read_entries(
         at = end
         index += 1
     return found
+
+
+def read_roll(segment: Segment) -> Roll:
+    """Read the entry that ends a rolled segment. Raises CorruptLog or OSError."""
+    last = segment.numbering.last_index
+    (entry,) = read_entries(segment, last, last, 1)
+    if entry.kind != NORMAL or not isinstance(roll := decode(entry.payload, entry.term), Roll):
+        raise CorruptLog(segment.path, segment.end, f"entry {last} is not the roll that ends this segment")
+    return roll
 
 
 def _content(

@@ -19,12 +19,12 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from typing import Final, NamedTuple
 
 from storage.io.disk import Disk, File
 from storage.io.small_files import replace_file, then
 from storage.log.replicated.ancestry import NONE, Ancestry, check_copy, is_whole
-from storage.log.replicated.chain_writer import make_child
 from storage.log.replicated.compacted_names import (
     Compacted,
     packed,
@@ -32,7 +32,7 @@ from storage.log.replicated.compacted_names import (
     write_durably,
     write_names_now,
 )
-from storage.log.replicated.entry_reader import read_entries
+from storage.log.replicated.entry_reader import read_entries, read_roll
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     ANCESTORS_NAME,
@@ -45,9 +45,8 @@ from storage.segment.format import (
     parse_name,
     segment_name,
 )
-from storage.segment.layout import LogConfig, RangeIdentity
+from storage.segment.layout import LogConfig
 from storage.segment.numbering import Numbering
-from storage.segment.payloads import Roll, decode
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
@@ -261,28 +260,16 @@ def take_over(disk: Disk, directory: str, config: LogConfig) -> bool:
     write_names_now(disk, directory, compacted)
     if chain.ancestry is not None:
         replace_file(disk, f"{directory}/{ANCESTORS_NAME}", chain.ancestry, TEMPORARY_SUFFIX)
-    _make_child(disk, directory, *chain.own[-1], config)
+    _make_child(disk, directory, chain.own[-1], config)
     disk.flush_dir(directory)
     disk.remove(path)
     disk.flush_dir(directory)
     return True
 
 
-def _make_child(disk: Disk, directory: str, last_id: int, generation: int, config: LogConfig) -> None:
+def _make_child(disk: Disk, directory: str, last: SegmentFile, config: LogConfig) -> None:
     """Create the segment that follows the last copy. It stays empty while `taking-over` exists."""
-    cache = SegmentCache()
-    segment = Segment.open(disk, directory, last_id, cache, readonly=True, generation=generation)
-    try:
-        last = segment.numbering.last_index
-        entry = read_entries(segment, last, last, 1)[0]
-        roll = decode(entry.payload, entry.term)
-        assert isinstance(roll, Roll)
-        header = segment.header
-        identity = RangeIdentity(directory, header.topic_id, header.first, header.last, entry.term)
-        child = make_child(disk, identity, segment, roll, entry.index, entry.term, config, cache)
-        try:
+    with closing(Segment.open_path(disk, f"{directory}/{segment_name(*last)}", SegmentCache())) as segment:
+        index, term = segment.numbering.last_index, segment.numbering.last_term or 0
+        with closing(segment.create_child(read_roll(segment), index, term, config)) as child:
             child.file().flush()
-        finally:
-            child.close()
-    finally:
-        segment.close()

@@ -7,42 +7,55 @@ module only reads them; `storage.log.replicated.chain_writer` writes them.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+
+from msgspec import Struct
 
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
-from storage.log.replicated.ancestry import Ancestry, Parent, Span
+from storage.log.replicated.ancestry import NONE, Ancestry, Parent, Span
 from storage.log.replicated.compacted_names import Names, Slot
 from storage.log.replicated.entry_reader import read_entries
+from storage.log.replicated.uncommitted import Rolled, Uncommitted
+from storage.log.transactions import RangeTransactions
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import Entry
 from storage.segment.segment_file import Segment
 
 
+class Recovered(Struct):
+    """What a range has when it is opened. The defaults describe a new one."""
+
+    identity: RangeIdentity
+    config: LogConfig
+    segments: list[Segment]
+    partitions: list[PartitionLog]
+    commit_index: int = 0
+    uncommitted: Iterable[Uncommitted] = ()
+    """The entries that are not known to be committed."""
+    rolled: Iterable[Rolled] = ()
+    """The rolls whose parents are not sealed."""
+    ancestry: Ancestry = NONE
+    names: Names = {}
+    retired_at: int = 0
+    transactions: RangeTransactions | None = None
+
+
 class RangeChain(RangeReader):
     """A range's segments and the Raft entries in them."""
 
-    def __init__(
-        self,
-        identity: RangeIdentity,
-        config: LogConfig,
-        segments: list[Segment],
-        partitions: list[PartitionLog],
-        commit_index: int,
-        ancestry: Ancestry,
-        retired_at: int,
-    ) -> None:
-        super().__init__(identity.first, identity.last, config, partitions)
-        self.identity = identity
+    def __init__(self, recovered: Recovered) -> None:
+        self.identity = identity = recovered.identity
+        super().__init__(identity.first, identity.last, recovered.config, recovered.partitions)
         self.directory = identity.directory
-        self.names: Names = {}
+        self.names = recovered.names
         """The compaction state of the segments; see `broker.replicas.retention.replica_compaction`."""
-        self._segments = segments
-        self._active = segments[-1]
-        self._commit_index = commit_index
-        self._retired_at = retired_at
+        self._segments = recovered.segments
+        self._active = self._segments[-1]
+        self._commit_index = recovered.commit_index
+        self._retired_at = recovered.retired_at
         """The index of the retire entry, committed or not, or 0 if there is none."""
-        self._take_ancestry(ancestry)
+        self._take_ancestry(recovered.ancestry)
         self._numbered: list[Segment] = []
         self._find_numbered()
 
@@ -180,12 +193,6 @@ class RangeChain(RangeReader):
         for log in self._partitions:
             log.drop_segment(segment)
         self._find_numbered()
-
-
-def members_at_end(segment: Segment) -> bytes:
-    """Return the encoded membership after the segment's last entry."""
-    members = segment.numbering.members
-    return members[-1][1] if members else segment.header.numbered.members
 
 
 def _first_index(segment: Segment) -> int:

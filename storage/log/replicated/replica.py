@@ -30,11 +30,11 @@ from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome, notify_all_callbacks
 from storage.log.partition import PartitionLog
-from storage.log.replicated.chain_writer import ChainWriter, Recovered, Unwritten
+from storage.log.replicated.chain_writer import ChainWriter, Unwritten
 from storage.log.replicated.closing import ClosingEntries
 from storage.log.replicated.lost_positions import LostPositions
+from storage.log.replicated.range_chain import Recovered
 from storage.log.replicated.uncommitted import Uncommitted
-from storage.segment.cache import SegmentCache
 from storage.segment.entry_framing import ASSIGNED_BYTES
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
@@ -51,7 +51,6 @@ from storage.segment.layout import (
     Appended,
     LogConfig,
     RangeHooks,
-    RangeIdentity,
 )
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, EntryLike
 from storage.segment.payloads import (
@@ -109,18 +108,9 @@ class RangeReplica(ChainWriter):
     proposed together and commit under the position of the last.
     """
 
-    def __init__(
-        self,
-        disk: Disk,
-        scheduler: Scheduler,
-        identity: RangeIdentity,
-        hooks: RangeHooks,
-        config: LogConfig,
-        cache: SegmentCache,
-        recovered: Recovered,
-    ) -> None:
-        super().__init__(disk, scheduler, identity, hooks, config, cache, recovered)
-        self.term = identity.term
+    def __init__(self, disk: Disk, scheduler: Scheduler, hooks: RangeHooks, recovered: Recovered) -> None:
+        super().__init__(disk, scheduler, hooks, recovered)
+        self.term = 0
         """Written into every batch as its leader epoch."""
         self.leads = False
         self.is_held = False
@@ -488,7 +478,7 @@ class RangeReplica(ChainWriter):
         # The child comes first, because a full disk can postpone a roll only while no entry announces it.
         parent = self._active
         try:
-            child = self._make_child(roll, self._written_index + 1, self.term)
+            child = parent.create_child(roll, self._written_index + 1, self.term, self.config)
         except OSError as error:
             if error.errno not in NO_SPACE and error.errno != errno.EMFILE:
                 raise
@@ -647,7 +637,7 @@ class RangeReplica(ChainWriter):
                 self._write_entries([*unwritten, (record, payload, ROLL_FLAG, 0)], term)
                 unwritten = []
                 self._file.drain()  # The child must never have entries while its parent lacks some.
-                self._roll_into(self._make_child(content, entry.index, term), content)
+                self._roll_into(self._active.create_child(content, entry.index, term, self.config), content)
             else:
                 record.closing = content
                 self._closing.uncommitted.append(content)

@@ -130,12 +130,11 @@ class Uncommitted(Struct, eq=False):
 class Rolled:
     """The state of a roll from its entry until the sealing of the parent begins."""
 
-    __slots__ = ("committed", "ends", "producers", "segments")
+    __slots__ = ("committed", "ends", "parent", "producers")
 
-    def __init__(self, partitions: Sequence[PartitionLog]) -> None:
+    def __init__(self, parent: Segment, partitions: Sequence[PartitionLog]) -> None:
         """`partitions` must have applied all entries before the roll, and no others."""
-        self.segments: tuple[Segment, Segment]
-        """(parent, child)"""
+        self.parent = parent
         self.ends = {log.partition: log.end_offset for log in partitions if log.end_offset}
         """The end offset of each non-empty partition at the roll, for the footer."""
         self.producers: bytes = msgpack.packb(producers_snapshot(partitions))

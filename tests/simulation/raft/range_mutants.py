@@ -97,7 +97,7 @@ MUTANTS = [
             (
                 RangeReplica,
                 "_write_received",
-                "self._roll_into(self._make_child(content, entry.index, term), content)",
+                "self._roll_into(self._active.create_child(content, entry.index, term, self.config), content)",
                 "pass",
             ),
         ),
@@ -213,8 +213,8 @@ MUTANTS = [
             (
                 install_snapshot,
                 "_make_child",
-                "child = make_child(disk, identity, segment, roll, entry.index, entry.term, config, cache)",
-                "child = make_child(disk, identity, segment, roll, last + 1, entry.term, config, cache)",
+                "read_roll(segment), index, term",
+                "read_roll(segment), index + 1, term",
             ),
         ),
         4,

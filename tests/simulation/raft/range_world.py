@@ -24,7 +24,7 @@ from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
 from raftish.host.host import Host
 from storage.recovery.check import check_directory
-from storage.recovery.replica_recovery import ANY_TERM, ReplicaRecovery, create_replica, open_replica
+from storage.recovery.replica_recovery import ReplicaRecovery, create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
 from storage.segment.producers import ProducerBudget, ProducerStates
@@ -372,10 +372,10 @@ class World:
         replica = node.replica
         if replica._queue or replica.state != "OPEN":
             return
-        identity = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1, ANY_TERM)
+        identity = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1)
         scan = ReplicaRecovery(node.disk, identity, self.log, SegmentCache(), self.scheduler.now_ms())
         try:
-            scan.scan_chain(None)
+            scan.scan_chain()
             self._compare(node, replica, scan)
         finally:
             scan.close()

@@ -12,7 +12,7 @@ from typing import Any
 
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import create_replica, open_replica
-from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
+from storage.segment.layout import LogConfig, RangeHooks
 from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, Entry
 from storage.segment.payloads import Batch, Roll, decode, encode_batch, encode_roll
 from storage.segment.producers import ProducerBudget, ProducerStates
@@ -290,6 +290,3 @@ def read_all(replica: RangeReplica) -> list[Entry]:
     while len(found) < replica.last_index:
         found += replica.entries(len(found) + 1, replica.last_index, 300)
     return found
-
-
-IDENTITY = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1, 0)

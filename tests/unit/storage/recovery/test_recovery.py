@@ -10,9 +10,12 @@ import uuid
 import pytest
 from crc32c import crc32c
 
+from storage.io.small_files import write_anew
 from storage.log import checkpoint
+from storage.log.replicated.ancestry import Ancestry
 from storage.recovery.check import check_directory
 from storage.segment.format import (
+    ANCESTORS_NAME,
     GUARDED_BYTES,
     HEADER_BLOCK_BYTES,
     TRAILER_BYTES,
@@ -33,7 +36,6 @@ from tests.unit.storage.range_model import (
     TOPIC,
     Owner,
     fill,
-    make_batch,
     quick_owner,
 )
 from wire.errors import KafkaError
@@ -256,8 +258,9 @@ def test_parent_shorter_than_its_child_proves_is_refused() -> None:
 def test_offsets_that_go_back_are_refused() -> None:
     owner = make(8)
     owner.power_cut(0, keep="none")
+    write_anew(owner.disk, f"{DIRECTORY}/{ANCESTORS_NAME}", Ancestry((), {0: 2}, ()).packed()).close()
     with pytest.raises(CorruptLog, match="continues at offset 0, not 2"):
-        owner.open(start_offsets={0: 2})
+        owner.open()
 
 
 def test_segment_in_the_wrong_place_is_refused() -> None:
@@ -513,20 +516,6 @@ def test_idle_partition_keeps_its_end_when_all_its_entries_are_dropped() -> None
     log = owner.open()
     assert log.partition(2).end_offset == log.partition(2).log_start_offset == 2
     assert log.partition(2).high_watermark == 2
-
-
-def test_partitions_that_start_where_a_split_says() -> None:
-    owner = Owner(max_flush_ms=0.0)
-    log = owner.create(start_offsets={0: 10, 2: 30})
-    header, batch = make_batch(b"x", b"y")
-    assert [log.append(partition, header, batch).base_offset for partition in range(3)] == [10, 0, 30]
-    owner.promised = [10, 0, 30]
-    owner.scheduler.run_until_idle()
-    log.close()
-    log = owner.open(start_offsets={0: 10, 2: 30})
-    assert log.end_offsets() == {0: 12, 1: 2, 2: 32}
-    assert log.partition(0).log_start_offset == 10
-    assert owner.report.entries_scanned == 3
 
 
 # Producers.

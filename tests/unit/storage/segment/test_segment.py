@@ -16,7 +16,7 @@ from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeIdentity
 from storage.segment.segment_file import PartitionIndex, Segment
 from tests.support.sim.disk import SimDisk
 
-IDENTITY = RangeIdentity("d", uuid.UUID(int=5), 0, 3, 1)
+IDENTITY = RangeIdentity("d", uuid.UUID(int=5), 0, 3)
 CONFIG = LogConfig(preallocate_first_bytes=1000, preallocate_max_bytes=8000)
 
 
