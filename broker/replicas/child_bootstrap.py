@@ -22,8 +22,9 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Signal, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, load_ends
-from storage.log.replicated.ancestry import AncestorStaging, Ancestry, Parent
+from storage.log.replicated.ancestry import Ancestry, Parent
 from storage.log.replicated.replica_child import NewRange, complete_child, make_child
+from storage.log.replicated.staging import AncestorStaging
 from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import LogConfig
 

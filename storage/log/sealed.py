@@ -20,12 +20,13 @@ from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
 from storage.log import reader
 from storage.log.partition import PartitionLog
+from storage.log.partition_transactions import PartitionTransactions
 from storage.log.reader import EXTENT_BYTES, Skip, StoredBatch
 from storage.segment.cache import SegmentCache
-from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, HeaderBlock
+from storage.segment.format import CorruptLog, HeaderBlock
 from storage.segment.log_starts import LogStarts, read_log_starts
 from storage.segment.producers import ProducerBudget, ProducerStates
-from storage.segment.scan import ScannedEntry, Scanner
+from storage.segment.scan import ScannedEntry, scan_sealed
 from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.sidecar import Sidecar, read_sidecar
 from wire.errors import KafkaError
@@ -131,12 +132,7 @@ class SealedSegment:
 
     def entries(self) -> Iterator[ScannedEntry]:
         """Yield all batch entries in file order."""
-        scanner = Scanner(self._segment.file(), self._segment.header, HEADER_BLOCK_BYTES, self._segment.end)
-        yield from scanner
-        if scanner.position != self._segment.end:
-            raise CorruptLog(
-                self.path, scanner.position, scanner.reason or "the entries end before the footer"
-            )
+        return (entry for entry in scan_sealed(self._segment) if isinstance(entry, ScannedEntry))
 
     def batches(self, partition: int, from_offset: int = 0) -> Iterator[StoredBatch]:
         """Yield a partition's batches, including aborted ones, from the one that contains `from_offset`.
@@ -190,19 +186,11 @@ class SealedSegment:
 
 def skip_aborted(settled: Sidecar, partition: int) -> Skip:
     """Return a `Skip` function that selects the partition's aborted batches."""
-    by_producer: dict[int, tuple[list[int], list[int]]] = {}
-    found = settled.partitions.get(partition)
-    for producer_id, first, last in sorted(found.aborted) if found is not None else ():
-        firsts, lasts = by_producer.setdefault(producer_id, ([], []))
-        firsts.append(first)
-        lasts.append(last)
-
-    def skip(producer_id: int, base_offset: int) -> bool:
-        firsts, lasts = by_producer.get(producer_id, ([], []))
-        at = bisect_right(firsts, base_offset) - 1
-        return at >= 0 and lasts[at] >= base_offset
-
-    return skip
+    transactions = PartitionTransactions()
+    if partition in settled.partitions:
+        for aborted in settled.partitions[partition].aborted:
+            transactions.add_aborted(*aborted)
+    return transactions.is_aborted
 
 
 def open_sealed(path: str) -> SealedSegment:

@@ -8,8 +8,8 @@ from typing import Final
 
 from storage.io.disk import ColdRead, Disk
 from storage.segment.cache import SegmentCache
-from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog
-from storage.segment.scan import CHUNK_BYTES, Scanner
+from storage.segment.format import CorruptLog
+from storage.segment.scan import CHUNK_BYTES, scan_sealed
 from storage.segment.segment_file import Segment
 
 STEP_BYTES: Final = 256 << 10
@@ -29,21 +29,18 @@ def scrub(disk: Disk, path: str) -> Generator[int | ColdRead, None, None]:
     with closing(Segment.open_path(disk, path, SegmentCache())) as segment:
         if segment.state != "SEALED":
             raise CorruptLog(path, segment.file_size, "the trailer of this sealed segment is damaged")
-        scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
         work_bytes = 0
         loaded_to = 2 * CHUNK_BYTES
         yield ColdRead(segment.file(), [(0, min(loaded_to, segment.file_size))])
-        for entry in scanner.all():
+        for entry in scan_sealed(segment):
             # The scanner reads a whole chunk at a time, from the entry that it has reached.
-            if scanner.position + CHUNK_BYTES + STEP_BYTES > loaded_to and loaded_to < segment.file_size:
-                start, loaded_to = loaded_to, min(scanner.position + 2 * CHUNK_BYTES, segment.file_size)
+            if entry.position + CHUNK_BYTES + STEP_BYTES > loaded_to and loaded_to < segment.file_size:
+                start, loaded_to = loaded_to, min(entry.position + 2 * CHUNK_BYTES, segment.file_size)
                 yield ColdRead(segment.file(), [(start, loaded_to - start)])
             work_bytes += max(entry.size, MIN_ENTRY_BYTES)
             if work_bytes >= STEP_BYTES:
                 yield work_bytes
                 work_bytes = 0
-        if scanner.position != segment.end:
-            raise CorruptLog(path, scanner.position, scanner.reason)
         if loaded_to < segment.file_size:
             yield ColdRead(segment.file(), [(loaded_to, segment.file_size - loaded_to)])
         for index in segment.indexes.values():

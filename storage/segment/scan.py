@@ -19,11 +19,14 @@ from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     ENTRY_MAGIC,
     GUARDED_BYTES,
+    HEADER_BLOCK_BYTES,
+    CorruptLog,
     HeaderBlock,
     decode_control_entry,
     encode_end_mark,
     entry_is_valid,
 )
+from storage.segment.segment_file import Segment
 from wire.errors import KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, BatchHeader, check_crc, parse_header
 
@@ -208,3 +211,11 @@ class Scanner:
                 if entry_is_valid(guarded, self._salt, at + start):
                     yield at + start, ENTRY.unpack_from(guarded, 0)[7]
             found = data.find(_MAGIC_BYTES, found + 1)
+
+
+def scan_sealed(segment: Segment) -> Iterator[ScannedEntry | ControlEntry]:
+    """Yield all entries of a sealed segment. Raises CorruptLog if the valid ones end before the footer."""
+    scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
+    yield from scanner.all()
+    if scanner.position != segment.end:
+        raise CorruptLog(segment.path, scanner.position, scanner.reason)

@@ -10,9 +10,9 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from broker.peers.transfer import (
     CHUNK_BYTES,
@@ -29,6 +29,7 @@ from raftish.tasks import completion, next_iteration
 from storage.io.clock import Scheduler
 from storage.io.disk import MAX_LOADS, ColdRead, Disk, File
 from storage.log.replicated.replica import RangeReplica
+from storage.log.replicated.staging import Staging
 from storage.segment.format import CorruptLog
 
 log = logging.getLogger("sealog")
@@ -110,29 +111,6 @@ class SegmentSource:
             respond(None)
         else:
             respond(Chunk(data))
-
-
-class Staging(Protocol):
-    """Holds the copies until they are complete: a `SnapshotStaging` or an `AncestorStaging`.
-
-    A file is identified by (segment id, generation).
-    """
-
-    chain: list[tuple[int, int]]
-    """The files that have been copied and verified, in log order."""
-
-    @property
-    def last_index(self) -> int: ...
-
-    def listed(self, packed: bytes | None) -> bool: ...
-
-    def path(self, file: tuple[int, int]) -> str: ...
-
-    def create(self, file: tuple[int, int]) -> File: ...
-
-    def start_over(self) -> None: ...
-
-    def check(self, file: tuple[int, int]) -> Iterator[None]: ...
 
 
 class SegmentFetch:

@@ -23,14 +23,13 @@ Invariants:
 from __future__ import annotations
 
 import dataclasses
-import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 import msgpack
 
-from storage.io.disk import Disk, File, join
+from storage.io.disk import Disk, join
 from storage.io.small_files import read_file, with_crc, without_crc
 from storage.log.replicated.compacted_names import (
     Compacted,
@@ -38,19 +37,13 @@ from storage.log.replicated.compacted_names import (
     Slot,
     generation_of,
 )
-from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files
 from storage.segment.format import (
     ANCESTORS_NAME,
-    HEADER_BLOCK_BYTES,
     CorruptLog,
     segment_name,
 )
-from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
-
-CHECK_STEP_BYTES: Final = 1 << 20
-"""Bytes of a copy that are verified per event-loop iteration."""
 
 Span = tuple[int, int]
 """(first, last) partition."""
@@ -253,91 +246,3 @@ def begin(disk: Disk, directory: str) -> None:
 def keep_partitions(segment: Segment, spans: Sequence[Span]) -> None:
     """Drop a newly opened ancestor's indexes for partitions outside `spans`."""
     segment.keep({partition for partition in segment.indexes if counts(spans, partition)})
-
-
-def check_copy(
-    disk: Disk, path: str, topic_id: uuid.UUID, segment_id: int, spans: Sequence[Span]
-) -> Iterator[None]:
-    """Verify a copied ancestor completely, one piece per iteration. Raises CorruptLog or OSError."""
-    segment = Segment.open_path(disk, path, SegmentCache())
-    try:
-        header = segment.header
-        if (header.topic_id, header.segment_id) != (topic_id, segment_id):
-            raise CorruptLog(segment.path, 0, "the file belongs to another topic or segment")
-        if segment.state != "SEALED":
-            raise CorruptLog(segment.path, 0, "the segment is not sealed")
-        scanner = Scanner(segment.file(), header, HEADER_BLOCK_BYTES, segment.end)
-        pause_at = CHECK_STEP_BYTES
-        ends: dict[int, int] = {}
-        for entry in scanner.all():
-            if isinstance(entry, ScannedEntry):
-                ends[entry.partition] = entry.header.last_offset + 1
-            if entry.end > pause_at:
-                pause_at = entry.end + CHECK_STEP_BYTES
-                yield
-        if scanner.position != segment.end:
-            raise CorruptLog(segment.path, scanner.position, "the valid entries end here")
-        keep_partitions(segment, spans)
-        for index in segment.indexes.values():
-            segment.load(index)
-            if index.runs and ends.get(index.partition) != index.end_offset:
-                raise CorruptLog(
-                    segment.path, scanner.position, f"the end of partition {index.partition} is missing"
-                )
-        segment.load_producers()
-        segment.load_unresolved()
-    finally:
-        segment.close()
-
-
-class AncestorStaging:
-    """Receives the ancestors of a new range from another node. Files are identified by (segment id, generation).
-
-    Methods raise OSError, or CorruptLog for an invalid copy.
-    """
-
-    last_index = 0
-
-    def __init__(self, disk: Disk, directory: str, topic_id: uuid.UUID) -> None:
-        self.ancestry = NONE
-        self._disk = disk
-        self._directory = directory
-        self._topic_id = topic_id
-        self.chain: list[tuple[int, int]] = []
-        """The files that have been verified."""
-        begin(disk, directory)
-
-    def listed(self, packed: bytes | None) -> bool:
-        """Set the sender's `ancestors` file and return whether the files received so far are still valid.
-
-        Raises CorruptLog.
-        """
-        path = f"{self._directory}/{ANCESTORS_NAME}"
-        if packed is None:
-            raise CorruptLog(path, 0, "the sender has no list of ancestors for this range")
-        before, self.ancestry = self.ancestry, Ancestry.unpacked(packed, path)
-        return before == self.ancestry
-
-    def path(self, file: tuple[int, int]) -> str:
-        return f"{self._directory}/{self._known(file).name}"
-
-    def _known(self, file: tuple[int, int]) -> Ancestor:
-        known = self.ancestry.by_file.get(file)
-        if known is None:
-            raise CorruptLog(self._directory, 0, f"segment {file[0]} is not an ancestor of this range")
-        return known
-
-    def create(self, file: tuple[int, int]) -> File:
-        return self._disk.open(self.path(file), create=True)
-
-    def start_over(self) -> None:
-        """Remove the files received so far."""
-        for file in self.chain:
-            self._disk.remove(f"{self._directory}/{segment_name(*file)}")
-        self.chain.clear()
-
-    def check(self, file: tuple[int, int]) -> Iterator[None]:
-        """Verify a received file, one piece per iteration, and add it to `chain`."""
-        known = self._known(file)
-        yield from check_copy(self._disk, self.path(file), self._topic_id, file[0], known.spans)
-        self.chain.append(file)

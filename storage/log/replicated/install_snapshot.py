@@ -18,13 +18,13 @@ child is created from the last segment's roll entry, so it is identical on all r
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
-from storage.io.disk import Disk, File
+from storage.io.disk import Disk, FlushDone
 from storage.io.small_files import replace_file, then
-from storage.log.replicated.ancestry import NONE, Ancestry, check_copy, is_whole
+from storage.log.replicated.ancestry import NONE, is_whole
 from storage.log.replicated.compacted_names import (
     Compacted,
     packed,
@@ -32,12 +32,11 @@ from storage.log.replicated.compacted_names import (
     write_durably,
     write_names_now,
 )
-from storage.log.replicated.entry_reader import read_entries, read_roll
+from storage.log.replicated.entry_reader import read_roll
+from storage.log.replicated.staging import SegmentFile, Staging, check_content
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     ANCESTORS_NAME,
-    HEADER_BLOCK_BYTES,
-    ROLL_FLAG,
     SEGMENT_SUFFIX,
     TAKING_OVER_NAME,
     TEMPORARY_SUFFIX,
@@ -46,66 +45,25 @@ from storage.segment.format import (
     segment_name,
 )
 from storage.segment.layout import LogConfig
-from storage.segment.numbering import Numbering
-from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 
-CHECK_STEP_BYTES: Final = 1 << 20
-"""Bytes of a copy that are verified per event-loop iteration."""
 
-Done = Callable[[OSError | None], None]
-SegmentFile = tuple[int, int]
-"""(segment id, generation)"""
+class SnapshotStaging(Staging):
+    """Receives the files of a snapshot, beside the old log."""
 
-
-class SnapshotStaging:
-    """Receives and verifies the files of a snapshot. Methods raise OSError, or CorruptLog for an invalid copy."""
+    suffix = TEMPORARY_SUFFIX
+    last_term = 0
+    """The term of the entry at `last_index`."""
 
     def __init__(self, disk: Disk, directory: str, topic_id: uuid.UUID, first: int, last: int) -> None:
         """Start receiving, after removing the leftovers of any earlier attempt."""
-        self.chain: list[SegmentFile] = []
-        """The verified files: the ancestors, then the range's own consecutive segments."""
-        self._ancestry: Ancestry = NONE
-        self._packed: bytes | None = None
-        """The sender's `ancestors` file, as received."""
-        self._disk = disk
-        self._directory = directory
-        self._wanted = (topic_id, first, last)
-        self._before: Numbering | None = None
+        super().__init__(disk, directory, topic_id)
+        self._span = first, last
         self.discard()
 
-    @property
-    def last_index(self) -> int:
-        """The Raft index of the last verified entry, or 0 if there is none."""
-        return self._before.last_index if self._before is not None else 0
-
-    @property
-    def last_term(self) -> int:
-        """The term of the last entry; 0 if there is none."""
-        return (self._before.last_term or 0) if self._before is not None else 0
-
-    def listed(self, packed: bytes | None) -> bool:
-        """Set the sender's `ancestors` file, if any, and return whether the files received so far are still valid.
-
-        Raises CorruptLog.
-        """
-        before, self._packed = self._packed, packed
-        path = f"{self._directory}/{ANCESTORS_NAME}"
-        self._ancestry = Ancestry.unpacked(packed, path) if packed is not None else NONE
-        return before == packed
-
-    def path(self, file: SegmentFile) -> str:
-        return f"{self._directory}/{segment_name(*file)}{TEMPORARY_SUFFIX}"
-
-    def create(self, file: SegmentFile) -> File:
-        return self._disk.open(self.path(file), create=True)
-
     def start_over(self) -> None:
-        """Remove the verified files, because the sender has dropped or replaced them."""
-        for file in self.chain:
-            self._disk.remove(self.path(file))
-        self.chain.clear()
-        self._before = None
+        super().start_over()
+        self.last_term = 0
 
     def discard(self) -> None:
         """Remove all temporary segment files, including those of earlier attempts."""
@@ -114,82 +72,26 @@ class SnapshotStaging:
             if parsed is not None and parsed.suffix == SEGMENT_SUFFIX + TEMPORARY_SUFFIX:
                 self._disk.remove(f"{self._directory}/{name}")
 
-    def check(self, file: SegmentFile) -> Iterator[None]:
-        """Verify a received file, one piece per iteration, and append it to `chain`."""
-        ancestor = self._ancestry.by_file.get(file)
-        if ancestor is not None:
-            topic_id = self._wanted[0]
-            yield from check_copy(self._disk, self.path(file), topic_id, file[0], ancestor.spans)
-            self.chain.append(file)
-        else:
-            yield from self._check_own(file)
-
-    def _check_own(self, file: SegmentFile) -> Iterator[None]:
-        path = self.path(file)
-        segment = Segment.open_path(self._disk, path, SegmentCache())
-        try:
-            numbering = self._check_header(segment, file)
-            scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.end)
-            count, pause_at = 0, CHECK_STEP_BYTES
-            roll: ControlEntry | None = None
-            ends: dict[int, int] = {}
-            for entry in scanner.all():
-                count += 1
-                roll = entry if isinstance(entry, ControlEntry) and entry.flag == ROLL_FLAG else None
-                if isinstance(entry, ScannedEntry):
-                    if entry.header.base_offset < ends.get(entry.partition, 0):
-                        raise CorruptLog(
-                            path, entry.position, f"the offsets of partition {entry.partition} decrease"
-                        )
-                    ends[entry.partition] = entry.header.last_offset + 1
-                if entry.end > pause_at:
-                    pause_at = entry.end + CHECK_STEP_BYTES
-                    yield
-            last = numbering.last_index
-            missing = last - numbering.first_index + 1 - count
-            if missing < 0 or (missing and not segment.header.generation) or scanner.position != segment.end:
-                raise CorruptLog(path, scanner.position, f"the valid entries end here, after {count} entries")
-            if roll is None:
-                raise CorruptLog(path, scanner.position, "the segment does not end with a roll entry")
-            for index in segment.indexes.values():
-                segment.load(index)
-                if index.runs and ends.get(index.partition) != index.end_offset:
-                    raise CorruptLog(
-                        path, scanner.position, f"the end of partition {index.partition} is missing"
-                    )
-            segment.load_numbering()
-            if read_entries(segment, last, last, 1)[0].payload != roll.payload:
-                raise CorruptLog(path, roll.position, f"entry {last} is not at its indexed position")
-            segment.load_producers()
-            segment.load_unresolved()
-        finally:
-            segment.close()
-        self.chain.append(file)
-        self._before = numbering
-
-    def _check_header(self, segment: Segment, file: SegmentFile) -> Numbering:
+    def _check_own(self, segment: Segment, file: SegmentFile) -> Iterator[None]:
         header, numbering = segment.header, segment.numbering
-        is_it = (header.segment_id, header.generation) == file
-        if (header.topic_id, header.first, header.last) != self._wanted or not is_it:
+        if (header.first, header.last) != self._span or header.generation != file[1]:
             raise CorruptLog(segment.path, 0, "the file belongs to another range or segment")
-        if segment.state != "SEALED":
-            raise CorruptLog(segment.path, 0, "the file is not a sealed segment")
-        before = self._before
-        if (
-            self._packed is None
-            and header.numbered.first_index == 1
-            and is_whole(self._disk, self._directory)
-        ):
+        if self.ancestry is NONE and numbering.first_index == 1 and is_whole(self._disk, self._directory):
             raise CorruptLog(segment.path, 0, "the snapshot lacks the range's ancestors")
-        if before is not None and (
+        if self.last_index and (
             header.parents != (self.chain[-1][0],)
-            or header.numbered.first_index != before.last_index + 1
-            or header.numbered.previous_term != before.last_term
+            or numbering.first_index != self.last_index + 1
+            or header.numbered.previous_term != self.last_term
         ):
             raise CorruptLog(segment.path, 0, f"the file does not continue segment {self.chain[-1][0]}")
-        return numbering
+        count = yield from check_content(segment, [self._span])
+        missing = numbering.last_index - numbering.first_index + 1 - count
+        if missing < 0 or (missing and not header.generation):
+            raise CorruptLog(segment.path, segment.end, f"the valid entries end here, after {count} entries")
+        read_roll(segment)
+        self.last_index, self.last_term = numbering.last_index, numbering.last_term or 0
 
-    def name(self, done: Done) -> None:
+    def name(self, done: FlushDone) -> None:
         """Durably write `taking-over` in the background, which commits the replica to this snapshot, then call
         `done`.
 
@@ -198,9 +100,11 @@ class SnapshotStaging:
         disk, directory = self._disk, self._directory
 
         def write() -> None:
-            own = [file for file in self.chain if file not in self._ancestry.by_file]
-            before = [file for file in self.chain if file in self._ancestry.by_file]
-            write_durably(disk, directory, TAKING_OVER_NAME, packed([own, before, self._packed]), done)
+            ancestors = self.ancestry.by_file
+            own = [file for file in self.chain if file not in ancestors]
+            before = [file for file in self.chain if file in ancestors]
+            ancestry = None if self.ancestry is NONE else self.ancestry.packed()
+            write_durably(disk, directory, TAKING_OVER_NAME, packed([own, before, ancestry]), done)
 
         # Flush the copies' names first, so that a durable list never refers to a missing file.
         disk.start_flush_dir(directory, then(write, done))

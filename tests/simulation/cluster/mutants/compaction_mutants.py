@@ -126,14 +126,14 @@ def snapshot_keeps_old_ancestors() -> Iterator[None]:
         disk, folder = aside._disk, aside._directory
         before = ancestry.read(disk, folder).now(compacted_names.read_names(disk, folder))
         there = [one for one in before.segments if disk.exists(f"{folder}/{one.name}")]
-        if there and aside._packed is not None:
-            for file in [one for one in aside.chain if one in aside._ancestry.by_file]:
+        if there and aside.ancestry is not ancestry.NONE:
+            for file in [one for one in aside.chain if one in aside.ancestry.by_file]:
                 disk.remove(aside.path(file))
                 aside.chain.remove(file)
             for one in there:
                 disk.link(f"{folder}/{one.name}", aside.path(one.file))
             aside.chain[:0] = [one.file for one in there]
-            aside._ancestry, aside._packed = before, before.packed()
+            aside.ancestry = before
         name(aside, done)
 
     with mock.patch.object(SnapshotStaging, "name", of_this_node):

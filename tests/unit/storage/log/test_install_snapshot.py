@@ -227,7 +227,7 @@ def test_a_copy_that_does_not_continue_the_one_before_is_refused(source: Chain) 
 def test_a_copy_of_another_range_is_refused(source: Chain) -> None:
     target = Chain(1)
     aside = aside_of(target.disk)
-    aside._wanted = (aside._wanted[0], 0, 5)
+    aside._span = (0, 5)
     segment = source.replica.segments[0]
     file = aside.create((segment.segment_id, segment.generation))
     file.pwritev([segment.file().pread(segment.file_size, 0)], 0)
