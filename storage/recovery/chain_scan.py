@@ -23,7 +23,7 @@ from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Ancestor
 from storage.log.replicated.compacted_names import Names
 from storage.segment.cache import SegmentCache
-from storage.segment.format import ANCESTORS_NAME, HEADER_BLOCK_BYTES, CorruptLog
+from storage.segment.format import ANCESTORS_NAME, CorruptLog
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import Scanner
@@ -57,7 +57,6 @@ class Found:
     """The result of scanning one segment."""
 
     segment: Segment
-    entries: int = 0
     torn: Cut | None = None
     """Trailing bytes that are not valid entries."""
     ended: bool = False
@@ -66,8 +65,6 @@ class Found:
     """The highest durable watermark found. A non-zero value proves that all earlier segments were durable."""
     own_claim: int = 0
     """The position up to which this file's entries or checkpoint show it to be durable."""
-    transactions: checkpoint.Transactions | None = None
-    """From the segment's checkpoint."""
 
 
 def empty_partitions(identity: RangeIdentity, config: LogConfig) -> list[PartitionLog]:
@@ -136,9 +133,10 @@ class ChainScan:
         """
         path = f"{self.directory}/{ANCESTORS_NAME}"
         files: dict[Ancestor, Segment] = {}
-        for one in filter(self._is_there, self.ancestry.segments):
-            files[one] = self._opened(one)
-            self.before = (*self.before, files[one])
+        for one in self.ancestry.segments:
+            if self.disk.exists(join(self.directory, one.name)):
+                files[one] = self._opened(one)
+                self.before = (*self.before, files[one])
         # Segments that compaction merged into another file may still exist, and must be ignored.
         parts = {
             (number, one.spans)
@@ -158,7 +156,7 @@ class ChainScan:
                     raise CorruptLog(path, 0, f"{one.name} is absent, and {counted[-1].name} is not")
                 continue
             counted.append(one)
-            self._take_ancestor(segment)
+            self._take_footer(segment, segment.indexes)
         self.ancestry = self.ancestry.with_segments(counted)
         self.before = tuple(files[one] for one in counted)
         for log in self.partitions:
@@ -167,9 +165,6 @@ class ChainScan:
                 raise CorruptLog(
                     path, 0, f"partition {log.partition} ends at offset {log.end_offset}, not at {end}"
                 )
-
-    def _is_there(self, one: Ancestor) -> bool:
-        return self.disk.exists(join(self.directory, one.name))
 
     def _opened(self, one: Ancestor) -> Segment:
         """Open an ancestor, restricted to this range's partitions. Raises CorruptLog or OSError."""
@@ -188,11 +183,6 @@ class ChainScan:
         ancestry.keep_partitions(segment, one.spans)
         return segment
 
-    def _take_ancestor(self, segment: Segment) -> None:
-        for partition, index in sorted(segment.indexes.items()):
-            self.snapshots[partition] = segment
-            self._take_index(segment, index)
-
     # The range's own segments.
 
     def _check_identity(self, segment: Segment) -> None:
@@ -207,13 +197,17 @@ class ChainScan:
         log.log_start_offset = log.end_offset = offset
         self.known.add(partition)
 
-    def _take_footer(self, found: Found) -> None:
-        segment = found.segment
-        found.claim = segment.end
-        for partition in range(segment.header.first, segment.header.last + 1):
-            self.snapshots[partition] = segment
+    def _take_footer(self, segment: Segment, partitions: Iterable[int]) -> None:
+        """Continue with the indexes of a sealed segment, which has the producers of `partitions`."""
+        self.snapshots |= dict.fromkeys(partitions, segment)
         for _, index in sorted(segment.indexes.items()):
-            self._take_index(segment, index)
+            log = self._continued_by(segment, index)
+            if index.runs:
+                log.add_index(index)
+            elif index.start_offset < index.end_offset:
+                # A rewrite dropped these offsets, which it does only below the log start.
+                log.log_start_offset = index.end_offset
+            log.end_offset = index.end_offset
 
     def _continued_by(self, segment: Segment, index: PartitionIndex) -> PartitionLog:
         """Return the log of the index's partition. Raises CorruptLog unless it ends where the index starts."""
@@ -230,21 +224,11 @@ class ChainScan:
             )
         return log
 
-    def _take_index(self, segment: Segment, index: PartitionIndex) -> None:
-        """Continue a partition with its index from a sealed segment's footer. Raises CorruptLog."""
-        log = self._continued_by(segment, index)
-        if index.runs:
-            log.add_index(index)
-        elif index.start_offset < index.end_offset:
-            # A rewrite dropped these offsets, which it does only below the log start.
-            log.log_start_offset = index.end_offset
-        log.end_offset = index.end_offset
-
-    def _take_rest(self, found: Found, scanner: Scanner, position: int) -> None:
-        """Analyze the bytes after the valid entries. `position` is where the scan began."""
+    def _take_rest(self, found: Found, scanner: Scanner) -> None:
+        """Analyze the bytes after the valid entries."""
         segment = found.segment
-        self.report.entries_scanned += found.entries
-        self.report.bytes_scanned += scanner.position - position
+        self.report.entries_scanned += segment.entries
+        self.report.bytes_scanned += scanner.position - segment.scanned_from
         rest = scanner.rest()
         found.claim = max(found.claim, rest.claim)
         found.own_claim = min(found.claim, scanner.position)
@@ -260,15 +244,15 @@ class ChainScan:
                 segment.path, rest.position, f"{rest.reason}, and no power cut can have torn this write"
             )
         if rest.dropped and not rest.ended:
-            found.torn = Cut(segment.path, rest.position, rest.dropped, found.entries, rest.reason)
+            found.torn = Cut(segment.path, rest.position, rest.dropped, segment.entries, rest.reason)
         segment.end = rest.position
 
-    def _take_checkpoint(self, found: Found, limit: int) -> int:
-        """Load the segment's checkpoint, if it has one, and return the position at which to start scanning."""
+    def _take_checkpoint(self, found: Found, limit: int) -> checkpoint.Checkpoint | None:
+        """Load and return the segment's checkpoint, if it has one. The scan then starts after it."""
         segment = found.segment
         known = checkpoint.load(self.disk, segment)
         if known is None:
-            return HEADER_BLOCK_BYTES
+            return None
         if known.position > limit:
             raise CorruptLog(
                 segment.path, limit, f"the file ends here, but was durable up to byte {known.position}"
@@ -280,29 +264,23 @@ class ChainScan:
             log = self._continued_by(segment, index)
             log.add_index(index)
             log.end_offset = index.end_offset
-        for log in self.partitions:
-            log.producers.clear()
-        self._restore(known.producers)
-        segment.numbering = known.numbering
-        found.transactions = known.transactions
-        segment.scanned_from = found.claim = known.position
+        self._restore(range(self.first, self.last + 1), known.producers)
+        segment.numbering, segment.aborted = known.numbering, known.transactions.aborted
+        segment.scanned_from = segment.committed_end = found.claim = known.position
         self.report.checkpoints_used += 1
-        return known.position
+        return known
 
     def _restore_producers(self) -> None:
         """Load the producer snapshots of the preceding sealed segments, as the starting point of a scan."""
-        for segment in {id(segment): segment for segment in self.snapshots.values()}.values():
+        for segment in dict.fromkeys(self.snapshots.values()):
             wanted = [partition for partition, source in self.snapshots.items() if source is segment]
-            for partition in wanted:
-                if self.first <= partition <= self.last:
-                    self.partitions[partition - self.first].producers.clear()
-            self._restore(pair for pair in segment.load_producers() if pair[0] in wanted)
+            self._restore(wanted, segment.load_producers())
         self.snapshots.clear()
 
-    def _restore(self, snapshot: Iterable[tuple[int, list[object]]]) -> None:
-        for partition, states in snapshot:
-            if self.first <= partition <= self.last:
-                self.partitions[partition - self.first].producers.restore(states)
+    def _restore(self, partitions: Iterable[int], snapshot: Iterable[tuple[int, list[object]]]) -> None:
+        states = dict(snapshot)
+        for partition in partitions:
+            self.partitions[partition - self.first].producers.restore(states.get(partition, ()))
 
     def _judge(self) -> None:
         """Raise CorruptLog for a torn tail in a segment that a later one proves to have been durable."""

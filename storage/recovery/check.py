@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Container, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from typing import Literal
 
@@ -15,12 +16,14 @@ from storage.io.disk import Disk, join
 from storage.recovery.check_replica import Judged, ancestor_ids, any_header, judge
 from storage.recovery.check_sidecar import SidecarCheck
 from storage.segment.cache import SegmentCache
+from storage.segment.files import segment_files
 from storage.segment.format import (
     HEADER_BLOCK_BYTES,
-    SEGMENT_SUFFIX,
     SIDECAR_SUFFIX,
     CorruptLog,
+    FileName,
     parse_name,
+    segment_name,
     sidecar_path,
 )
 from storage.segment.scan import ScannedEntry, Scanner
@@ -61,16 +64,19 @@ class Finding:
 def check_directory(disk: Disk, directory: str = "") -> list[Finding]:
     """Check every segment in the directory tree, in path order. Raises OSError if a file cannot be read."""
     findings: list[Finding] = []
-    for folder, names in _folders(disk, directory):
-        found: list[Finding] = []
-        sidecars = list(_left_over(disk, folder, names))
-        before = ancestor_ids(disk, folder)
-        for name in names:
-            _check_file(disk, folder, name, before, found, sidecars)
-        header = any_header(disk, folder)
+    if files := segment_files(disk, directory):
+        sidecars = list(_left_over(disk, directory, [path for path, _ in files]))
+        before = ancestor_ids(disk, directory)
+        for _, parsed in files:
+            _check_file(disk, directory, parsed, before, findings, sidecars)
+        header = any_header(disk, directory)
         if header is not None:
-            found = _judged(found, judge(disk, folder, header))
-        findings += found + sidecars
+            findings = _judged(findings, judge(disk, directory, header))
+        findings += sidecars
+    for name in disk.list(directory):
+        if parse_name(name) is None:
+            with suppress(NotADirectoryError):
+                findings += check_directory(disk, join(directory, name))
     return findings
 
 
@@ -97,37 +103,16 @@ def _judged(found: list[Finding], judged: Judged) -> list[Finding]:
     ]
 
 
-def _folders(disk: Disk, directory: str) -> Iterator[tuple[str, list[str]]]:
-    segments = []
-    below = []
-    for name in disk.list(directory):
-        parsed = parse_name(name)
-        path = join(directory, name)
-        if parsed is None:
-            below.append(path)
-        elif parsed.suffix == SEGMENT_SUFFIX:
-            segments.append(name)
-    if segments:
-        yield directory, segments
-    for path in below:
-        try:
-            yield from _folders(disk, path)
-        except NotADirectoryError:
-            continue
-
-
 def _check_file(
     disk: Disk,
     folder: str,
-    name: str,
+    parsed: FileName,
     before: Container[int],
     found: list[Finding],
     sidecars: list[Finding],
 ) -> None:
     """Append the segment's finding to `found`, and any problem with its sidecar to `sidecars`."""
-    path = join(folder, name)
-    parsed = parse_name(name)
-    assert parsed is not None
+    path = join(folder, segment_name(parsed.segment_id, parsed.generation))
     try:
         segment = Segment.open(
             disk,
@@ -156,20 +141,16 @@ def _check_file(
 
 def _left_over(disk: Disk, folder: str, segments: list[str]) -> Iterator[Finding]:
     """Yield a finding for each sidecar without a segment."""
-    known = {sidecar_path(name) for name in segments}
+    known = {sidecar_path(path) for path in segments}
     for name in disk.list(folder):
-        parsed = parse_name(name)
-        if parsed is not None and parsed.suffix == SIDECAR_SUFFIX and name not in known:
-            path = join(folder, name)
+        parsed, path = parse_name(name), join(folder, name)
+        if parsed is not None and parsed.suffix == SIDECAR_SUFFIX and path not in known:
             yield Finding(path, "left over", 0, "its segment is gone", 0, True, _size(disk, path))
 
 
 def _size(disk: Disk, path: str) -> int:
-    file = disk.open_readonly(path)
-    try:
+    with closing(disk.open_readonly(path)) as file:
         return file.size()
-    finally:
-        file.close()
 
 
 def _check_entries(segment: Segment, outcomes: SidecarCheck) -> Finding:

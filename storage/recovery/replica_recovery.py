@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk, join
+from storage.io.disk import Disk
 from storage.log.replicated.compacted_names import generation_of, read_names
 from storage.log.replicated.entry_reader import read_roll
 from storage.log.replicated.install_snapshot import take_over
@@ -29,20 +29,17 @@ from storage.log.transactions import RangeTransactions
 from storage.recovery.chain_scan import ChainScan, Found, RecoveryReport, empty_partitions
 from storage.recovery.repair import repair
 from storage.segment.cache import SegmentCache
-from storage.segment.files import delete_files, flush_first
+from storage.segment.files import delete_files, flush_first, read_header, segment_files
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     HEADER_BLOCK_BYTES,
     MEMBERS_FLAG,
     ROLL_FLAG,
-    SEGMENT_SUFFIX,
     TRANSACTION_FLAG,
     CorruptLog,
     HeaderBlock,
     Numbered,
     UnknownFormat,
-    decode_header_block,
-    parse_name,
     segment_name,
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
@@ -118,39 +115,28 @@ class ReplicaRecovery(ChainScan):
                 # Ids grow along a chain, so this was part of the log and not a child being created.
                 raise error
         for segment_id in headers.keys() - {found.segment.segment_id for found in self.found}:
-            segment = self._open(segment_id, readonly=True)
-            try:
-                file = segment.file()
-                scanner = Scanner(file, segment.header, HEADER_BLOCK_BYTES, file.size())
-                claims = max((entry.durable for entry in scanner.all()), default=0)
-                if segment.state == "SEALED" or claims or self.durable_ends.get(segment_id, 0):
-                    raise CorruptLog(
-                        tail.path,
-                        tail.end,
-                        f"entries are missing here: {segment.path} was written to after them",
-                    )
-            finally:
-                segment.close()
+            with closing(self._open(segment_id, readonly=True)) as segment:
+                scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.file_size)
+                has_claim = any(entry.durable for entry in scanner.all())
+            if segment.state == "SEALED" or has_claim or self.durable_ends.get(segment_id, 0):
+                raise CorruptLog(
+                    tail.path, tail.end, f"entries are missing here: {segment.path} was written to after them"
+                )
 
     def _headers(self) -> dict[int, HeaderBlock]:
         """Return the valid headers of the current own segments. A file without one may be a half-created child."""
         headers: dict[int, HeaderBlock] = {}
-        for name in self.disk.list(self.directory):
-            parsed = parse_name(name)
-            if parsed is None or parsed.suffix != SEGMENT_SUFFIX or parsed.segment_id in self.ancestor_ids:
+        for path, (segment_id, _, generation) in segment_files(self.disk, self.directory):
+            # Another generation was left by an interrupted compaction, or replaced by one.
+            if segment_id in self.ancestor_ids or generation != generation_of(self.names, segment_id):
                 continue
-            if parsed.generation != generation_of(self.names, parsed.segment_id):
-                continue  # left by an interrupted compaction, or replaced by one
-            file = self.disk.open_readonly(join(self.directory, name))
             try:
-                header = decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), file.path)
+                header = read_header(self.disk, path)
                 headers[header.segment_id] = header
             except UnknownFormat:
                 raise
             except CorruptLog as error:
-                self.unreadable[parsed.segment_id] = error
-            finally:
-                file.close()
+                self.unreadable[segment_id] = error
         # Ignore leftover segments that compaction merged into another file.
         for header in list(headers.values()):
             for part in header.ids[:-1]:
@@ -181,7 +167,8 @@ class ReplicaRecovery(ChainScan):
 
     def _take_sealed(self, found: Found, headers: Mapping[int, HeaderBlock]) -> int:
         segment = found.segment
-        self._take_footer(found)
+        found.claim = segment.end
+        self._take_footer(segment, range(self.first, self.last + 1))
         self._all_committed(segment)
         self._footers = [segment]
         children = [one.segment_id for one in headers.values() if one.parents == (segment.segment_id,)]
@@ -207,22 +194,17 @@ class ReplicaRecovery(ChainScan):
         file = segment.file()
         limit = file.size()
         self._restore_producers()
-        position = self._take_checkpoint(found, limit)
-        numbering = segment.numbering
         if self._footers:
             self.transactions.restore(one.load_unresolved() for one in self._footers)
             self._footers = []
-        if position > HEADER_BLOCK_BYTES:
+        if (known := self._take_checkpoint(found, limit)) is not None:
             self._all_committed(segment)
-            segment.committed_end = position
-        if found.transactions is not None:
-            segment.aborted = found.transactions.aborted
-            self.transactions.restore([found.transactions.unresolved])
-        scanner = Scanner(file, segment.header, position, limit)
+            self.transactions.restore([known.transactions.unresolved])
+        numbering = segment.numbering
+        scanner = Scanner(file, segment.header, segment.scanned_from, limit)
         child: int | None = None
         for entry in scanner.all():
             found.claim = max(found.claim, entry.durable)
-            found.entries += 1
             if entry.term < (numbering.last_term or 0):
                 raise CorruptLog(
                     segment.path, entry.position, f"an entry of term {entry.term} after a later one"
@@ -241,7 +223,7 @@ class ReplicaRecovery(ChainScan):
                     numbering.members.append((record.index, entry.payload))
                 elif entry.flag == ROLL_FLAG:
                     child = self._roll(found, entry, record, headers)
-        self._take_rest(found, scanner, position)
+        self._take_rest(found, scanner)
         return child
 
     def _record(self, segment: Segment, entry: ScannedEntry | ControlEntry) -> Uncommitted:

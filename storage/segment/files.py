@@ -6,17 +6,22 @@ Files that sealog did not create are never removed.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import closing
 
-from storage.io.disk import Disk, FlushDone
+from storage.io.disk import Disk, FlushDone, join
 from storage.segment.format import (
     ANCESTORS_NAME,
     CHECKPOINT_SUFFIX,
     COMPACTED_NAME,
+    HEADER_BLOCK_BYTES,
     LOG_STARTS_NAME,
     SEGMENT_SUFFIX,
     SIDECAR_SUFFIX,
     TAKING_OVER_NAME,
     TEMPORARY_SUFFIX,
+    FileName,
+    HeaderBlock,
+    decode_header_block,
     parse_name,
     sidecar_path,
 )
@@ -55,6 +60,21 @@ def flush_first(disk: Disk, segment: Segment, done: FlushDone) -> None:
     disk.start_flush(segment.file(), flushed)
     for path in paths:
         disk.start_flush_dir(path, flushed)
+
+
+def segment_files(disk: Disk, directory: str) -> list[tuple[str, FileName]]:
+    """Return the path and the parsed name of each segment file in the directory."""
+    return [
+        (join(directory, name), parsed)
+        for name in disk.list(directory)
+        if (parsed := parse_name(name)) is not None and parsed.suffix == SEGMENT_SUFFIX
+    ]
+
+
+def read_header(disk: Disk, path: str) -> HeaderBlock:
+    """Read a segment's header block. Raises CorruptLog or OSError."""
+    with closing(disk.open_readonly(path)) as file:
+        return decode_header_block(file.pread(HEADER_BLOCK_BYTES, 0), path)
 
 
 def files_of(disk: Disk, segment_path: str) -> list[str]:

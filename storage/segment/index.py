@@ -108,23 +108,12 @@ class OffsetIndex:
     # Footers and checkpoints.
 
     def encode_blob(self) -> bytes:
-        """Encode the four arrays consecutively, little-endian."""
-        return b"".join(
-            _to_little(part) for part in (self.bases, self.positions, self.sizes, self.timestamps)
-        )
+        return encode_arrays(self.bases, self.positions, self.sizes, self.timestamps)
 
     def decode_blob(self, blob: bytes, path: str) -> None:
         if len(blob) != self.runs * BYTES_PER_RUN or crc32c(blob) != self.blob_crc:
             raise CorruptLog(path, self.blob_position, f"the index of partition {self.partition} is damaged")
-        view = memoryview(blob)
-        at = 0
-        for part in (self.bases, self.positions, self.sizes, self.timestamps):
-            end = at + self.runs * part.itemsize
-            del part[:]
-            part.frombytes(view[at:end])
-            if sys.byteorder == "big":
-                part.byteswap()
-            at = end
+        decode_arrays(blob, self.runs, self.bases, self.positions, self.sizes, self.timestamps)
 
     def unload(self) -> None:
         """Free the arrays of a sealed segment. `Segment.load` reloads them."""
@@ -150,21 +139,29 @@ class OffsetIndex:
 
     def restore(self, summary: list[Any]) -> None:
         """Set the fields that `summary` returned. The arrays stay unloaded."""
-        partition, start, end, max_timestamp, runs, size_bytes, blob_position, blob_crc, epochs = summary[:9]
-        self.partition = partition
-        self.start_offset = start
-        self.end_offset = end
-        self.max_timestamp = max_timestamp
-        self.has_untimed = summary[9]
-        self.runs = runs
-        self.size_bytes = size_bytes
-        self.blob_position = blob_position
-        self.blob_crc = blob_crc
+        self.partition, self.start_offset, self.end_offset, self.max_timestamp = summary[:4]
+        self.runs, self.size_bytes, self.blob_position, self.blob_crc, epochs, self.has_untimed = summary[
+            4:10
+        ]
         self.epochs = [(term, offset) for term, offset in epochs]
 
 
-def _to_little(part: array[int]) -> bytes:
+def encode_arrays(*parts: array[int]) -> bytes:
+    """Encode arrays consecutively, little-endian."""
     if sys.byteorder == "big":
-        part = part[:]
-        part.byteswap()
-    return part.tobytes()
+        parts = tuple(part[:] for part in parts)
+        for part in parts:
+            part.byteswap()
+    return b"".join(parts)
+
+
+def decode_arrays(blob: bytes, count: int, *parts: array[int]) -> None:
+    """The inverse of `encode_arrays`, for arrays of `count` items each."""
+    view = memoryview(blob)
+    for part in parts:
+        size = count * part.itemsize
+        del part[:]
+        part.frombytes(view[:size])
+        view = view[size:]
+        if sys.byteorder == "big":
+            part.byteswap()

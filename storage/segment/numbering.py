@@ -6,7 +6,6 @@ Entries are numbered consecutively from the first index in the header block. A p
 
 from __future__ import annotations
 
-import sys
 from array import array
 from bisect import bisect_right
 from dataclasses import dataclass
@@ -15,6 +14,7 @@ from typing import Any, Final, Protocol
 from crc32c import crc32c
 
 from storage.segment.format import HEADER_BLOCK_BYTES, CorruptLog, Numbered
+from storage.segment.index import decode_arrays, encode_arrays
 
 POSITION_EVERY_BYTES: Final = 64 << 10
 
@@ -123,24 +123,14 @@ class Numbering:
     # Footers and checkpoints.
 
     def encode_positions(self) -> bytes:
-        """Encode the sampled indexes, then their positions, little-endian."""
-        parts: list[array[int]] = [self.places[:], self.positions[:]]
-        if sys.byteorder == "big":
-            for part in parts:
-                part.byteswap()
-        return b"".join(part.tobytes() for part in parts)
+        return encode_arrays(self.places, self.positions)
 
     def decode_positions(self, blob: bytes, path: str) -> None:
         assert self.stored is not None
         position, count, crc = self.stored
         if len(blob) != count * BYTES_PER_POSITION or crc32c(blob) != crc:
             raise CorruptLog(path, position, "the Raft index of this segment is damaged")
-        self.places, self.positions = array("Q"), array("I")
-        self.places.frombytes(blob[: count * 8])
-        self.positions.frombytes(blob[count * 8 :])
-        if sys.byteorder == "big":
-            self.places.byteswap()
-            self.positions.byteswap()
+        decode_arrays(blob, count, self.places, self.positions)
 
     def unload(self) -> None:
         """Free the samples of a sealed segment."""

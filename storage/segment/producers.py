@@ -179,10 +179,6 @@ class ProducerStates:
             return
         self.budget.count -= 1
 
-    def clear(self) -> None:
-        self.budget.count -= len(self.states)
-        self.states.clear()
-
     def expire(self, now_ms: int, ttl_ms: int) -> int:
         """Remove producers that have been idle for `ttl_ms` and return their number."""
         expired = self.idle_since(now_ms - ttl_ms)
@@ -207,7 +203,8 @@ class ProducerStates:
 
     def restore(self, snapshot: Iterable[Any]) -> None:
         """Replace all states with a snapshot's. The limit is ignored, so that no accepted producer is lost."""
-        self.clear()
+        self.budget.count -= len(self.states)
+        self.states.clear()
         for producer_id, epoch, active_ms, batches in snapshot:
             self.states[producer_id] = ProducerState(
                 epoch, [(first, last, base, end) for first, last, base, end in batches], active_ms
