@@ -13,6 +13,7 @@ from typing import Any, Final, Literal
 import msgpack
 from crc32c import crc32c
 
+from storage.io import small_files
 from storage.io.disk import Disk, File, join
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
@@ -35,8 +36,6 @@ from storage.segment.index import BYTES_PER_RUN, OffsetIndex
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.numbering import BYTES_PER_POSITION, Numbering
 from storage.segment.payloads import Roll
-
-REWRITE_BYTES: Final = 4 << 20
 
 State = Literal["WRITABLE", "FULL", "SEALED"]
 
@@ -376,9 +375,7 @@ class Segment:
         After a failed flush the kernel may mark unwritten pages as clean. A flush alone would not write them.
         """
         with closing(self._disk.open(self.path)) as file:
-            for at in range(start, end, REWRITE_BYTES):
-                file.pwritev((file.pread(min(REWRITE_BYTES, end - at), at),), at)
-            file.flush()
+            small_files.rewrite(file, start, end)
 
     # Sealing.
 
