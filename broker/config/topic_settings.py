@@ -197,8 +197,8 @@ RETENTION_MS: Final = _define(
     "log.retention.ms", "retention_ms")
 SEGMENT_BYTES: Final = _define(
     "segment.bytes", values.int32(1 << 16), None,
-    "The size at which a segment is sealed, in bytes. The partitions of a range share their segments. Kafka's minimum "
-    "is 1048576.",
+    "The size at which a segment is sealed, in bytes. The partitions of a range share their segments. Small batches of "
+    "several partitions fill a segment's index sooner, which also seals it. Kafka's minimum is 1048576.",
     "log.segment.bytes", "segment_bytes")
 SEGMENT_MS: Final = _define(
     "segment.ms", values.int64(1), None,
