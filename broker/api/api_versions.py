@@ -33,21 +33,19 @@ def handle(node: RequestTarget, call: Call, request: ApiVersionsRequest) -> None
         call.answer(error_code=ErrorCode.invalid_request, api_keys=())
         return
     call.answer(
-        api_keys=tuple(
-            call.build(
-                "ApiVersion", api_key=api.key, min_version=api.min_version, max_version=api.max_version
-            )
+        api_keys=[
+            {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version}
             for api in apis.APIS.values()
             if api.key in node.handlers
-        ),
-        supported_features=tuple(
-            call.build("SupportedFeatureKey", name=name, min_version=0, max_version=level)
+        ],
+        supported_features=[
+            {"name": name, "min_version": 0, "max_version": level}
             for name, level in features.items()
             if call.version >= FEATURES_FROM_0_VERSION
-        ),
+        ],
         finalized_features_epoch=0,
-        finalized_features=tuple(
-            call.build("FinalizedFeatureKey", name=name, min_version_level=level, max_version_level=level)
+        finalized_features=[
+            {"name": name, "min_version_level": level, "max_version_level": level}
             for name, level in features.items()
-        ),
+        ],
     )

@@ -231,7 +231,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
             need(READ, GROUP, "group_id", COMMITTED.refuse_all),
             need_on_each(READ, TOPIC, COMMITTED),
         ),
-        runs_on=ShardKey(GROUP_ID, txn_offset_commit.refuse_all),
+        runs_on=ShardKey(GROUP_ID, offset_commit.refuse_all),
     ),
     ApiKey.DESCRIBE_ACLS: Api(acls.describe, requires(need_on_cluster(DESCRIBE, error()))),
     ApiKey.CREATE_ACLS: Api(

@@ -2,7 +2,7 @@
 
 A handler whose work grows with the request or with the broker's state must not do it all at once. It has three tools:
 
-* Pass a generator instead of a tuple as an array field of `Call.build` or `Call.answer`. It is consumed in slices.
+* Pass a generator as an array of `Call.answer`, at any depth. It is consumed in slices.
 * Be a generator itself (`stepwise`) and yield the estimated cost of each item.
 * Run a long pure function in a worker thread (`Call.compute`).
 
@@ -41,22 +41,16 @@ Wait = Callable[[Step], None]
 """Starts something and calls the given function when it has finished."""
 Steps = Generator[int | Wait, None, T]
 """Work that can be paused. It yields an estimated cost in microseconds, or something to wait for."""
+Fields = dict[str, Any]
+"""A response, or one of its nested messages."""
 Rewrite = Callable[["Call", Sequence[Buffer]], Steps[Sequence[Buffer]]]
 
-ENTITY_COST_US: Final = 10
+ENTITY_COST_US: Final = 12
 """Looking up, building and encoding one nested message of a response."""
 INLINE_RESPONSE_ENTITIES: Final = 1_000
 """A response with more nested messages than this is encoded in a worker thread."""
 
-
-class _Deferred:
-    """A nested message that cannot be built until its generators have been consumed."""
-
-    __slots__ = ("fields", "name")
-
-    def __init__(self, name: str, fields: dict[str, Any]) -> None:
-        self.name = name
-        self.fields = fields
+_NESTING: Final = frozenset({dict, list, GeneratorType})
 
 
 class Call(Struct, eq=False):
@@ -95,8 +89,6 @@ class Call(Struct, eq=False):
     """Set by a handler whose wait the client can make arbitrarily long."""
     refused_producers: dict[tuple[int, int], KafkaError] = {}
     """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
-    _entities: int = 0
-    _has_deferred: bool = False
 
     @property
     def client_host(self) -> str:
@@ -163,39 +155,24 @@ class Call(Struct, eq=False):
 
         self._deliver = deliver_when_confirmed
 
-    def build(self, name: str, /, **fields: Any) -> Any:
-        """Build a nested message of the response, in the request's version. Arrays may be generators."""
-        if code := fields.get("error_code"):
-            self.stats.errors[code] += 1
-        self._entities += 1
-        self.meter.spent_us += ENTITY_COST_US
-        if GeneratorType in map(type, fields.values()):
-            self._has_deferred = True
-            return _Deferred(name, fields)
-        return codec.build(self.api_key, self.version, name, **fields)
-
     def answer(self, **fields: Any) -> None:
-        """Respond with these fields.
+        """Respond with these fields, as `codec.build` takes them.
 
-        An array may be a generator if each array that encloses it is a generator too, or a list among `fields`.
+        A nested message is a dict, and an array of them is a list or a generator; a tuple holds only plain values.
         Generators are consumed depth first, over as many event-loop iterations as they need. They may yield None for
         an item that is left out.
         """
-        if code := fields.get("error_code"):
-            self.stats.errors[code] += 1
-        if (
-            self._has_deferred
-            or self._entities > INLINE_RESPONSE_ENTITIES
-            or GeneratorType in map(type, fields.values())
-        ):
-            self.run(self._answer_in_steps(fields))
-        else:
+        if _NESTING.isdisjoint(map(type, fields.values())):
+            if code := fields.get("error_code"):
+                self.stats.errors[code] += 1
             self.answer_raw([codec.respond(self.api_key, self.version, self.correlation_id, **fields)])
+        else:
+            self.run(self._answer_in_steps(fields))
 
-    def _answer_in_steps(self, fields: dict[str, Any]) -> Steps[None]:
-        yield from self._consume(fields)
+    def _answer_in_steps(self, fields: Fields) -> Steps[None]:
+        entities = yield from self._consume(fields)
         encode = partial(codec.respond, self.api_key, self.version, self.correlation_id, **fields)
-        self.answer_encoded(encode, self._entities)
+        self.answer_encoded(encode, entities)
 
     def answer_encoded(self, encode: Callable[[], bytes | Sequence[Buffer]], entities: int) -> None:
         """Respond with the frame that `encode` returns. It runs in a worker thread if `entities` is large."""
@@ -209,20 +186,23 @@ class Call(Struct, eq=False):
         frame = yield from self.in_worker(encode)
         self.answer_raw([frame] if isinstance(frame, bytes) else frame)
 
-    def _consume(self, fields: dict[str, Any]) -> Steps[None]:
-        """Replace the generators among `fields` by tuples of built messages."""
-        for name, value in fields.items():
-            if type(value) not in (GeneratorType, list):
-                continue
-            items = []
-            for item in value:
-                if type(item) is _Deferred:
-                    yield from self._consume(item.fields)
-                    item = codec.build(self.api_key, self.version, item.name, **item.fields)
-                if item is not None:
-                    items.append(item)
-                yield 2
-            fields[name] = tuple(items)
+    def _consume(self, message: Fields) -> Steps[int]:
+        """Replace the generators in a message by lists, count its errors, and return the number of nested messages."""
+        if code := message.get("error_code"):
+            self.stats.errors[code] += 1
+        entities = 0
+        for name, value in message.items():
+            if type(value) is dict:
+                entities += 1 + (yield from self._consume(value))
+            elif type(value) in _NESTING:
+                items = message[name] = []
+                for item in value:
+                    if type(item) is dict:
+                        entities += 1 + (yield from self._consume(item))
+                    if item is not None:
+                        items.append(item)
+                    yield 2 if item is None else ENTITY_COST_US
+        return entities
 
     def answer_raw(self, buffers: Sequence[Buffer]) -> None:
         """Respond with an encoded frame."""
@@ -262,6 +242,11 @@ def stepwise(
         call.run(steps(context, call, *args, **kwargs))
 
     return handle
+
+
+def error_fields(error: KafkaError | None) -> Fields:
+    """Return the error code and the error message of a result."""
+    return {"error_code": error.code, "error_message": error.message} if error else {"error_message": None}
 
 
 def once_each(

@@ -10,7 +10,7 @@ from broker.api.admin import assignments
 from broker.api.waits import Countdown
 from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.net.pacing import CREATE_TOPIC_COST_US
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
@@ -24,12 +24,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
     pending = Countdown(lambda: call.answer(results=(results[name] for name in times)))
 
     def report(name: str, error: KafkaError | None) -> None:
-        results[name] = call.build(
-            "CreatePartitionsTopicResult",
-            name=name,
-            error_code=error.code if error else ErrorCode.none,
-            error_message=error.message if error else None,
-        )
+        results[name] = {"name": name, **error_fields(error)}
         pending.arrive()
 
     for wanted in {wanted.name: wanted for wanted in request.topics}.values():

@@ -7,16 +7,17 @@ from functools import partial
 from typing import Any, Final
 
 from broker.api.admin import assignments
-from broker.api.admin.configs.describe_configs import topic_entries
+from broker.api.admin.configs.describe_configs import config_fields, topic_entries
 from broker.api.waits import Countdown
 from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Fields, Steps, error_fields, stepwise
 from broker.net.pacing import CREATE_TOPIC_COST_US
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import CreateTopicsCreatableTopic, CreateTopicsRequest
 
+CONFIGS_VERSION: Final = 5
 TOPICS_PER_COMMIT: Final = 100
 """Every node applies the records of one metadata commit in one event-loop iteration."""
 
@@ -29,7 +30,7 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
 
     def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         results.append(
-            _refused(call, name, result) if isinstance(result, KafkaError) else _created(node, call, result)
+            _refused(name, result) if isinstance(result, KafkaError) else _created(node, call, result)
         )
         pending.arrive()
 
@@ -52,7 +53,7 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
                 results.append(_result(node, call, name, None, partitions, factor, checked))
                 continue
         except KafkaError as refused:
-            results.append(_refused(call, name, refused))
+            results.append(_refused(name, refused))
             continue
         pending.expect()
         node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
@@ -93,38 +94,18 @@ def _result(
     name: str,
     topic_id: Any,
     partitions: int,
-    replication_factor: int,
+    factor: int,
     settings: dict[str, str],
-) -> Any:
-    return call.build(
-        "CreatableTopicResult",
-        name=name,
-        topic_id=topic_id,
-        error_code=ErrorCode.none,
-        num_partitions=partitions,
-        replication_factor=replication_factor,
-        configs=(
-            call.build(
-                "CreatableTopicConfigs",
-                name=entry.name,
-                value=entry.value,
-                read_only=entry.read_only,
-                config_source=int(entry.source),
-                is_sensitive=False,
-            )
-            for entry, _ in topic_entries(node, settings)
-        )
-        if call.version >= 5
-        else None,
-    )
+) -> Fields:
+    entries = topic_entries(node, settings) if call.version >= CONFIGS_VERSION else ()
+    return {
+        "name": name,
+        "topic_id": topic_id,
+        "num_partitions": partitions,
+        "replication_factor": factor,
+        "configs": (config_fields(entry) for entry, _ in entries),
+    }
 
 
-def _refused(call: Call, name: str, error: KafkaError) -> Any:
-    return call.build(
-        "CreatableTopicResult",
-        name=name,
-        topic_id=None,
-        error_code=error.code,
-        error_message=error.message,
-        configs=() if call.version >= 5 else None,
-    )
+def _refused(name: str, error: KafkaError) -> Fields:
+    return {"name": name, "topic_id": None, "configs": (), **error_fields(error)}

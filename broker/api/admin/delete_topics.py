@@ -9,7 +9,7 @@ from uuid import UUID
 
 from broker.api.waits import Countdown
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DeleteTopicsRequest
 
@@ -21,18 +21,10 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
     else:
         wanted = [(name, None) for name in request.topic_names]
     results: list[Any] = []
-    pending = Countdown(lambda: call.answer(responses=tuple(results)))
+    pending = Countdown(lambda: call.answer(responses=results))
 
     def report(name: str | None, topic_id: Any, error: KafkaError | None) -> None:
-        results.append(
-            call.build(
-                "DeletableTopicResult",
-                name=name,
-                topic_id=topic_id,
-                error_code=error.code if error else ErrorCode.none,
-                error_message=error.message if error else None,
-            )
-        )
+        results.append({"name": name, "topic_id": topic_id, **error_fields(error)})
         pending.arrive()
 
     times: Counter[str | UUID | None] = Counter()

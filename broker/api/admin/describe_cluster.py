@@ -31,16 +31,15 @@ def handle(node: NodeContext, call: Call, request: DescribeClusterRequest) -> No
         endpoint_type=_BROKERS,
         cluster_id=node.cluster_id,
         controller_id=view.controller(),
-        brokers=tuple(
-            call.build(
-                "DescribeClusterBroker",
-                broker_id=one.id,
-                host=one.host,
-                port=one.port,
-                rack=one.rack,
-                is_fenced=one.id in down,
-            )
+        brokers=[
+            {
+                "broker_id": one.id,
+                "host": one.host,
+                "port": one.port,
+                "rack": one.rack,
+                "is_fenced": one.id in down,
+            }
             for one in on_listener(view.brokers(), call.caller.listener)
-        ),
+        ],
         cluster_authorized_operations=allowed(CLUSTER, request.include_cluster_authorized_operations),
     )

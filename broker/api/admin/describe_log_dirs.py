@@ -19,20 +19,18 @@ def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) 
     """
     space = node.monitor.disk_space()
     topics = (
-        call.build(
-            "DescribeLogDirsTopic",
-            name=topic.name,
-            partitions=(
-                call.build(
-                    "DescribeLogDirsPartition",
-                    partition_index=partition.index,
-                    partition_size=partition.size_bytes,
-                    offset_lag=0,
-                    is_future_key=False,
-                )
+        {
+            "name": topic.name,
+            "partitions": (
+                {
+                    "partition_index": partition.index,
+                    "partition_size": partition.size_bytes,
+                    "offset_lag": 0,
+                    "is_future_key": False,
+                }
                 for partition in partitions
             ),
-        )
+        }
         if topic is not None and partitions and call.visibility.topic(topic.name)
         else None
         for topic, partitions in _wanted(node, request)
@@ -40,14 +38,13 @@ def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) 
     call.answer(
         error_code=ErrorCode.none,
         results=[
-            call.build(
-                "DescribeLogDirsResult",
-                error_code=ErrorCode.none,
-                log_dir=node.config.data,
-                topics=topics,
-                total_bytes=space.total_bytes,
-                usable_bytes=space.free_bytes,
-            ),
+            {
+                "error_code": ErrorCode.none,
+                "log_dir": node.config.data,
+                "topics": topics,
+                "total_bytes": space.total_bytes,
+                "usable_bytes": space.free_bytes,
+            },
         ],
     )
 

@@ -24,17 +24,16 @@ def handle(node: Controller, call: Call, request: DescribeQuorumRequest) -> None
         _refuse(call, request)
         return
     quorum = node.cluster.quorum()
-    partition = call.build(
-        "PartitionData",
-        partition_index=0,
-        error_code=ErrorCode.none,
-        error_message=None,
-        leader_id=node.cluster.node_id,
-        leader_epoch=quorum.term,
-        high_watermark=quorum.commit_index,
-        current_voters=tuple(_replica(call, one) for one in quorum.members if one.is_voter),
-        observers=tuple(_replica(call, one) for one in quorum.members if not one.is_voter),
-    )
+    partition = {
+        "partition_index": 0,
+        "error_code": ErrorCode.none,
+        "error_message": None,
+        "leader_id": node.cluster.node_id,
+        "leader_epoch": quorum.term,
+        "high_watermark": quorum.commit_index,
+        "current_voters": [_replica(one) for one in quorum.members if one.is_voter],
+        "observers": [_replica(one) for one in quorum.members if not one.is_voter],
+    }
     listener = call.caller.listener
     nodes = [
         # Kafka's admin client accepts only upper-case listener names.
@@ -44,29 +43,28 @@ def handle(node: Controller, call: Call, request: DescribeQuorumRequest) -> None
     call.answer(
         error_code=ErrorCode.none,
         error_message=None,
-        topics=(call.build("TopicData", topic_name=METADATA_TOPIC, partitions=(partition,)),),
+        topics=[{"topic_name": METADATA_TOPIC, "partitions": [partition]}],
         nodes=nodes,
     )
 
 
-def _replica(call: Call, member: QuorumMember) -> Any:
-    return call.build(
-        "ReplicaState",
-        replica_id=member.node_id,
-        replica_directory_id=None,
-        log_end_offset=member.last_index,
-        last_fetch_timestamp=member.last_contact_ms,
-        last_caught_up_timestamp=member.caught_up_ms,
-    )
+def _replica(member: QuorumMember) -> Any:
+    return {
+        "replica_id": member.node_id,
+        "replica_directory_id": None,
+        "log_end_offset": member.last_index,
+        "last_fetch_timestamp": member.last_contact_ms,
+        "last_caught_up_timestamp": member.caught_up_ms,
+    }
 
 
 def _refuse(call: Call, request: DescribeQuorumRequest) -> None:
     def unknown(index: int) -> Any:
         code = ErrorCode.unknown_topic_or_partition
-        return call.build("PartitionData", partition_index=index, error_code=code, error_message=None)
+        return {"partition_index": index, "error_code": code, "error_message": None}
 
     def topic(one: Any) -> Any:
         partitions = (unknown(partition.partition_index) for partition in one.partitions)
-        return call.build("TopicData", topic_name=one.topic_name, partitions=partitions)
+        return {"topic_name": one.topic_name, "partitions": partitions}
 
     call.answer(error_code=ErrorCode.none, error_message=None, topics=(topic(one) for one in request.topics))

@@ -23,9 +23,7 @@ def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsReques
     start = (cursor.topic_name, cursor.partition_index) if cursor is not None else ("", 0)
     named = {topic.name for topic in request.topics}
     if cursor is not None and (start[1] < 0 or (named and start[0] not in named)):
-        call.answer(
-            topics=(_refused(call, topic.name, ErrorCode.invalid_request) for topic in request.topics)
-        )
+        call.answer(topics=(_refused(topic.name, ErrorCode.invalid_request) for topic in request.topics))
         return
     names = sorted(named or (topic.name for topic in node.topics))
     left = min(max(request.response_partition_limit, 1), MAX_PARTITIONS)
@@ -40,46 +38,39 @@ def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsReques
         if topic is None:
             legal = topic_names.is_legal(name)
             code = ErrorCode.unknown_topic_or_partition if legal else ErrorCode.invalid_topic_exception
-            found.append(_refused(call, name, code))
+            found.append(_refused(name, code))
             continue
         if not left:
-            next_cursor = call.build("Cursor", topic_name=name, partition_index=first)
+            next_cursor = {"topic_name": name, "partition_index": first}
             break
         partitions = topic.partitions[first : first + left]
         left -= len(partitions)
         found.append(_topic(node, call, topic, partitions))
         if first + len(partitions) < len(topic.partitions):
-            next_cursor = call.build("Cursor", topic_name=name, partition_index=first + len(partitions))
+            next_cursor = {"topic_name": name, "partition_index": first + len(partitions)}
             break
     call.answer(topics=found, next_cursor=next_cursor)
 
 
 def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, partitions: Any) -> Any:
     down = node.cluster.down_nodes()
-    return call.build(
-        "DescribeTopicPartitionsResponseTopic",
-        error_code=ErrorCode.none,
-        name=topic.name,
-        topic_id=topic.id,
-        partitions=(
-            call.build(
-                "DescribeTopicPartitionsResponsePartition",
-                **leadership(node, call, partition, down),
-                eligible_leader_replicas=(),
-                last_known_elr=(),
-            )
+    return {
+        "error_code": ErrorCode.none,
+        "name": topic.name,
+        "topic_id": topic.id,
+        "partitions": (
+            {**leadership(node, call, partition, down), "eligible_leader_replicas": (), "last_known_elr": ()}
             for partition in partitions
         ),
-        topic_authorized_operations=allowed(TOPIC, True),
-    )
+        "topic_authorized_operations": allowed(TOPIC, True),
+    }
 
 
-def _refused(call: Call, name: str, code: ErrorCode) -> Any:
-    return call.build(
-        "DescribeTopicPartitionsResponseTopic",
-        error_code=code,
-        name=name,
-        topic_id=None,
-        partitions=(),
-        topic_authorized_operations=allowed(TOPIC, bool(name) and code is not ErrorCode.invalid_request),
-    )
+def _refused(name: str, code: ErrorCode) -> Any:
+    return {
+        "error_code": code,
+        "name": name,
+        "topic_id": None,
+        "partitions": (),
+        "topic_authorized_operations": allowed(TOPIC, bool(name) and code is not ErrorCode.invalid_request),
+    }

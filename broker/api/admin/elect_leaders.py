@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.net.pacing import Step
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
@@ -74,7 +74,7 @@ def handle(node: Controller, call: Call, request: ElectLeadersRequest) -> Steps[
         yield 5
     call.answer(
         error_code=ErrorCode.none if kind in (PREFERRED, UNCLEAN) else ErrorCode.invalid_request,
-        replica_election_results=(_topic_result(call, name, found) for name, found in results.items()),
+        replica_election_results=(_topic_result(name, found) for name, found in results.items()),
     )
 
 
@@ -125,14 +125,6 @@ def _after_poll_interval(node: Controller, resume: Step) -> None:
     node.scheduler.call_later(POLL_MS, resume)
 
 
-def _topic_result(call: Call, name: str, errors: dict[int, KafkaError | None]) -> Any:
-    partitions = (
-        call.build(
-            "PartitionResult",
-            partition_id=index,
-            error_code=error.code if error else ErrorCode.none,
-            error_message=error.message if error else None,
-        )
-        for index, error in errors.items()
-    )
-    return call.build("ReplicaElectionResult", topic=name, partition_result=partitions)
+def _topic_result(name: str, errors: dict[int, KafkaError | None]) -> Any:
+    partitions = ({"partition_id": index, **error_fields(error)} for index, error in errors.items())
+    return {"topic": name, "partition_result": partitions}

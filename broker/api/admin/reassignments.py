@@ -11,7 +11,7 @@ from typing import Any, Final
 from broker.controller.controller import Controller
 from broker.metadata.assignment import replica_list_problem
 from broker.metadata.reassignments import Progress
-from broker.net.call import Call, Steps, once_each, stepwise
+from broker.net.call import Call, Fields, Steps, error_fields, once_each, stepwise
 from broker.net.pacing import Step
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
@@ -38,17 +38,9 @@ def alter(node: Controller, call: Call, request: AlterPartitionReassignmentsRequ
     for name, targets in wanted.items():
         errors[name] = yield from _alter_topic(node, name, targets, may_resize=may_resize)
 
-    def result(index: int, error: KafkaError | None) -> Any:
-        return call.build(
-            "ReassignablePartitionResponse",
-            partition_index=index,
-            error_code=error.code if error else ErrorCode.none,
-            error_message=error.message if error else None,
-        )
-
-    def topic_result(name: str) -> Any:
-        partitions = (result(index, errors[name].get(index)) for index in wanted[name])
-        return call.build("ReassignableTopicResponse", name=name, partitions=partitions)
+    def topic_result(name: str) -> Fields:
+        partitions = ({"partition_index": at, **error_fields(errors[name].get(at))} for at in wanted[name])
+        return {"name": name, "partitions": partitions}
 
     call.answer(
         allow_replication_factor_change=may_resize,
@@ -138,16 +130,15 @@ def list_pending(node: Controller, call: Call, request: ListPartitionReassignmen
         if not listed:
             return None
         partitions = (
-            call.build(
-                "OngoingPartitionReassignment",
-                partition_index=index,
-                replicas=pending[index].target + pending[index].removing,
-                adding_replicas=pending[index].adding,
-                removing_replicas=pending[index].removing,
-            )
+            {
+                "partition_index": index,
+                "replicas": pending[index].target + pending[index].removing,
+                "adding_replicas": pending[index].adding,
+                "removing_replicas": pending[index].removing,
+            }
             for index in listed
         )
-        return call.build("OngoingTopicReassignment", name=name, partitions=partitions)
+        return {"name": name, "partitions": partitions}
 
     def topics() -> Iterator[Any]:
         if request.topics is None:

@@ -43,12 +43,10 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
             start = _NOTHING
             if topic is not None and code is ErrorCode.none:
                 start = topic.partitions[index].earliest_offset
-            return call.build(
-                "DeleteRecordsPartitionResult", partition_index=index, low_watermark=start, error_code=code
-            )
+            return {"partition_index": index, "low_watermark": start, "error_code": code}
 
         partitions = (result(index, code) for index, code in codes.items())
-        results.append(call.build("DeleteRecordsTopicResult", name=name, partitions=partitions))
+        results.append({"name": name, "partitions": partitions})
         pending.arrive()
 
     for name, partitions in by_topic.items():

@@ -58,10 +58,10 @@ def handle(node: DataContext, call: Call, request: ListOffsetsRequest) -> Steps[
                 fields = yield from _look_up(node, call, name, wanted, current, committed=committed)
             except KafkaError as refused:
                 fields = {"error_code": refused.code}
-            partitions.append(call.build("ListOffsetsPartitionResponse", partition_index=index, **fields))
+            partitions.append({"partition_index": index, **fields})
             yield 5
-        topics.append(call.build("ListOffsetsTopicResponse", name=name, partitions=tuple(partitions)))
-    call.answer(topics=tuple(topics))
+        topics.append({"name": name, "partitions": partitions})
+    call.answer(topics=topics)
 
 
 def _await_current(

@@ -107,32 +107,28 @@ def leadership(node: NodeContext, call: Call, partition: Partition, down: Collec
 
 def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, asked: bool) -> Any:
     down = node.cluster.down_nodes()
-    return call.build(
-        "MetadataResponseTopic",
-        error_code=ErrorCode.none,
-        name=topic.name,
-        topic_id=topic.id,
-        partitions=(
-            call.build("MetadataResponsePartition", **leadership(node, call, partition, down))
-            for partition in topic.partitions
-        ),
-        topic_authorized_operations=allowed(TOPIC, asked),
-    )
+    return {
+        "error_code": ErrorCode.none,
+        "name": topic.name,
+        "topic_id": topic.id,
+        "partitions": (leadership(node, call, partition, down) for partition in topic.partitions),
+        "topic_authorized_operations": allowed(TOPIC, asked),
+    }
 
 
 def _absent(call: Call, name: str | None, topic_id: Any, code: ErrorCode) -> Any:
     if name is None and call.version < 12:
         name = ""
-    return call.build("MetadataResponseTopic", error_code=code, name=name, topic_id=topic_id, partitions=())
+    return {"error_code": code, "name": name, "topic_id": topic_id, "partitions": ()}
 
 
 def _answer(node: NodeContext, call: Call, topics: Iterable[Any], asked: bool) -> None:
     view = node.cluster
     call.answer(
-        brokers=tuple(
-            call.build("MetadataResponseBroker", node_id=one.id, host=one.host, port=one.port, rack=one.rack)
+        brokers=[
+            {"node_id": one.id, "host": one.host, "port": one.port, "rack": one.rack}
             for one in on_listener(view.brokers(), call.caller.listener)
-        ),
+        ],
         cluster_id=node.cluster_id,
         controller_id=view.controller(),
         topics=topics,

@@ -31,21 +31,16 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
             epoch, end_offset = end_of_epoch(partition, wanted.leader_epoch)
         except KafkaError as refused:
             code = refused.code
-        return call.build(
-            "EpochEndOffset",
-            error_code=code,
-            partition=wanted.partition,
-            leader_epoch=epoch,
-            end_offset=end_offset,
-        )
+        return {
+            "error_code": code,
+            "partition": wanted.partition,
+            "leader_epoch": epoch,
+            "end_offset": end_offset,
+        }
 
     call.answer(
         topics=(
-            call.build(
-                "OffsetForLeaderTopicResult",
-                topic=topic.topic,
-                partitions=(one(topic.topic, wanted) for wanted in topic.partitions),
-            )
+            {"topic": topic.topic, "partitions": (one(topic.topic, wanted) for wanted in topic.partitions)}
             for topic in request.topics
         )
     )

@@ -21,65 +21,56 @@ def handle(node: ShardsContext, call: Call, request: ConsumerGroupDescribeReques
     asked = request.include_authorized_operations
     shards = yield from node.shards.enter_each(call, request.group_ids)
     call.answer(
-        groups=once_each(request.group_ids, lambda group_id: _group(shards[group_id], call, group_id, asked))
+        groups=once_each(request.group_ids, lambda group_id: _group(shards[group_id], group_id, asked))
     )
 
 
-def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
+def _group(node: CoordinatorShard | ErrorCode, group_id: str, asked: bool) -> Any:
     if not group_id:  # As in Kafka, any broker says so, because such a group has no coordinator.
-        return call.build("DescribedGroup", error_code=ErrorCode.invalid_group_id, group_id=group_id)
+        return {"error_code": ErrorCode.invalid_group_id, "group_id": group_id}
     if isinstance(node, ErrorCode):
-        return call.build("DescribedGroup", error_code=node, group_id=group_id)
+        return {"error_code": node, "group_id": group_id}
     group = node.groups.describe_consumer_group(group_id)
     if group is None:
-        return call.build(
-            "DescribedGroup",
-            group_id=group_id,
-            error_code=ErrorCode.group_id_not_found,
-            error_message=f"there is no consumer group {group_id!r}",
-        )
-    return call.build(
-        "DescribedGroup",
-        error_code=ErrorCode.none,
-        group_id=group_id,
-        group_state=group.state.value,
-        group_epoch=group.epoch,
-        assignment_epoch=group.assignment_epoch,
-        assignor_name=group.assignor,
-        members=(_member(node, call, member) for member in group.members),
-        authorized_operations=allowed(GROUP, asked),
-    )
+        return {
+            "group_id": group_id,
+            "error_code": ErrorCode.group_id_not_found,
+            "error_message": f"there is no consumer group {group_id!r}",
+        }
+    return {
+        "error_code": ErrorCode.none,
+        "group_id": group_id,
+        "group_state": group.state.value,
+        "group_epoch": group.epoch,
+        "assignment_epoch": group.assignment_epoch,
+        "assignor_name": group.assignor,
+        "members": (_member(node, member) for member in group.members),
+        "authorized_operations": allowed(GROUP, asked),
+    }
 
 
-def _member(node: CoordinatorShard, call: Call, member: ConsumerMemberDescription) -> Any:
-    return call.build(
-        "Member",
-        member_id=member.member_id,
-        instance_id=member.instance_id,
-        rack_id=member.rack_id,
-        member_epoch=member.member_epoch,
-        client_id=member.client_id,
-        client_host=member.client_host,
-        subscribed_topic_names=member.topics,
-        subscribed_topic_regex=member.pattern,
-        assignment=_assignment(node, call, member.assignment),
-        target_assignment=_assignment(node, call, member.target),
-        member_type=_CLASSIC if member.speaks_classic else _CONSUMER,
-    )
+def _member(node: CoordinatorShard, member: ConsumerMemberDescription) -> Any:
+    return {
+        "member_id": member.member_id,
+        "instance_id": member.instance_id,
+        "rack_id": member.rack_id,
+        "member_epoch": member.member_epoch,
+        "client_id": member.client_id,
+        "client_host": member.client_host,
+        "subscribed_topic_names": member.topics,
+        "subscribed_topic_regex": member.pattern,
+        "assignment": _assignment(node, member.assignment),
+        "target_assignment": _assignment(node, member.target),
+        "member_type": _CLASSIC if member.speaks_classic else _CONSUMER,
+    }
 
 
-def _assignment(node: CoordinatorShard, call: Call, partitions: Any) -> Any:
+def _assignment(node: CoordinatorShard, partitions: Any) -> Any:
     topics = ((node.topics.get_by_id(topic_id), numbers) for topic_id, numbers in partitions.items())
-    return call.build(
-        "Assignment",
-        topic_partitions=tuple(
-            call.build(
-                "TopicPartitions",
-                topic_id=topic.id,
-                topic_name=topic.name,
-                partitions=tuple(sorted(numbers)),
-            )
+    return {
+        "topic_partitions": [
+            {"topic_id": topic.id, "topic_name": topic.name, "partitions": tuple(sorted(numbers))}
             for topic, numbers in topics
             if topic is not None
-        ),
-    )
+        ]
+    }

@@ -28,17 +28,12 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
             heartbeat_interval=result.heartbeat_interval_ms,
             assignment=None
             if result.assignment is None
-            else call.build(
-                "Assignment",
-                topic_partitions=tuple(
-                    call.build(
-                        "TopicPartitions",
-                        topic_id=topic_id,
-                        partitions=tuple(sorted(result.assignment[topic_id])),
-                    )
+            else {
+                "topic_partitions": [
+                    {"topic_id": topic_id, "partitions": tuple(sorted(result.assignment[topic_id]))}
                     for topic_id in sorted(result.assignment)
-                ),
-            ),
+                ]
+            },
         )
 
     # An upgrade takes the topics that this node does not know for deleted, and drops them from the assignments.

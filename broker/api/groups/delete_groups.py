@@ -22,10 +22,7 @@ def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Ste
     results: dict[str, ErrorCode] = {}
     pending = Countdown(
         lambda: call.answer(
-            results=(
-                call.build("DeletableGroupResult", group_id=group_id, error_code=code)
-                for group_id, code in results.items()
-            )
+            results=({"group_id": group_id, "error_code": code} for group_id, code in results.items())
         )
     )
 

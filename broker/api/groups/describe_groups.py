@@ -26,37 +26,34 @@ def handle(node: ShardsContext, call: Call, request: DescribeGroupsRequest) -> S
 
 def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked: bool) -> Any:
     if isinstance(node, ErrorCode):
-        return call.build("DescribedGroup", error_code=node, group_id=group_id)
+        return {"error_code": node, "group_id": group_id}
     group = group_views.describe(node, group_id)
     if group is None or group.group_type != CLASSIC_TYPE:
         known = call.version < NOT_FOUND_VERSION
         reason = "does not exist" if group is None else "is not a classic group"
-        return call.build(
-            "DescribedGroup",
-            error_code=ErrorCode.none if known else ErrorCode.group_id_not_found,
-            error_message=None if known else f"group {group_id!r} {reason}",
-            group_id=group_id,
-            group_state=GroupState.DEAD.value,
-            authorized_operations=allowed(GROUP, asked),
-        )
-    return call.build(
-        "DescribedGroup",
-        error_code=ErrorCode.none,
-        group_id=group_id,
-        group_state=group.state.value,
-        protocol_type=group.protocol_type,
-        protocol_data=group.protocol_name,
-        members=(
-            call.build(
-                "DescribedGroupMember",
-                member_id=member.member_id,
-                group_instance_id=member.group_instance_id,
-                client_id=member.client_id,
-                client_host=member.client_host,
-                member_metadata=member.metadata,
-                member_assignment=member.assignment,
-            )
+        return {
+            "error_code": ErrorCode.none if known else ErrorCode.group_id_not_found,
+            "error_message": None if known else f"group {group_id!r} {reason}",
+            "group_id": group_id,
+            "group_state": GroupState.DEAD.value,
+            "authorized_operations": allowed(GROUP, asked),
+        }
+    return {
+        "error_code": ErrorCode.none,
+        "group_id": group_id,
+        "group_state": group.state.value,
+        "protocol_type": group.protocol_type,
+        "protocol_data": group.protocol_name,
+        "members": (
+            {
+                "member_id": member.member_id,
+                "group_instance_id": member.group_instance_id,
+                "client_id": member.client_id,
+                "client_host": member.client_host,
+                "member_metadata": member.metadata,
+                "member_assignment": member.assignment,
+            }
             for member in group.members
         ),
-        authorized_operations=allowed(GROUP, asked),
-    )
+        "authorized_operations": allowed(GROUP, asked),
+    }

@@ -51,7 +51,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         }
 
     if call.version >= BATCHED_VERSION:
-        call.answer(coordinators=(call.build("Coordinator", key=key, **find(key)) for key in keys))
+        call.answer(coordinators=({"key": key, **find(key)} for key in keys))
     else:
         call.answer(**find(request.key))
 

@@ -29,15 +29,14 @@ def handle(node: CoordinatorShard, call: Call, request: JoinGroupRequest) -> Non
             leader=result.leader_id,
             skip_assignment=result.skip_assignment,
             member_id=result.member_id,
-            members=tuple(
-                call.build(
-                    "JoinGroupResponseMember",
-                    member_id=member.member_id,
-                    group_instance_id=member.group_instance_id,
-                    metadata=member.metadata,
-                )
+            members=[
+                {
+                    "member_id": member.member_id,
+                    "group_instance_id": member.group_instance_id,
+                    "metadata": member.metadata,
+                }
                 for member in result.members
-            ),
+            ],
         )
 
     if len(request.protocols) > MAX_PROTOCOLS:

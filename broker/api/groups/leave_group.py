@@ -35,12 +35,7 @@ def handle(node: CoordinatorShard, call: Call, request: LeaveGroupRequest) -> St
     call.answer(
         error_code=result.error,
         members=(
-            call.build(
-                "MemberResponse",
-                member_id=one.member_id,
-                group_instance_id=one.group_instance_id,
-                error_code=one.error,
-            )
+            {"member_id": one.member_id, "group_instance_id": one.group_instance_id, "error_code": one.error}
             for one in left
         ),
     )

@@ -21,13 +21,12 @@ def handle(node: ShardsContext, call: Call, request: ListGroupsRequest) -> Steps
     call.answer(
         error_code=ErrorCode.none,
         groups=(
-            call.build(
-                "ListedGroup",
-                group_id=group.group_id,
-                protocol_type=group.protocol_type,
-                group_state=group.state.value,
-                group_type=group.group_type,
-            )
+            {
+                "group_id": group.group_id,
+                "protocol_type": group.protocol_type,
+                "group_state": group.state.value,
+                "group_type": group.group_type,
+            }
             for shard in shards
             for group in all_groups(shard)
             if (not states or group.state.value.lower() in states)

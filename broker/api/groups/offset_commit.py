@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Any
 from uuid import UUID
 
 from broker.api.waits import await_deletions, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Fields, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from txn.store import InvalidOperation, StoreFailed
 from wire.errors import ErrorCode
 from wire.request_types import OffsetCommitRequest
 
 MEMBER_EPOCH_VERSION = 9
-TOPIC_ID_VERSION = 10
 
 
 @stepwise
@@ -37,25 +37,20 @@ def handle(node: CoordinatorShard, call: Call, request: OffsetCommitRequest) -> 
     node.arm_group_timer()
     refused = empty_group_error(node, request.group_id, refused)
     codes, offsets = checked.accepted(node, refused)
+    answer = partial(answer_partitions, call, request, codes)
     if not offsets:
-        _answer(call, request, codes)
+        answer()
         return
     try:
         lsn = node.offsets.commit(request.group_id, offsets, node.scheduler.now_ms())
     except InvalidOperation:
-        _fail(call, request, codes, ErrorCode.invalid_commit_offset_size)
-        return
+        answer(ErrorCode.invalid_commit_offset_size)
     except StoreFailed:
-        _fail(call, request, codes)
-        return
-
-    def durable(error: Exception | None) -> None:
-        if error is not None:
-            _fail(call, request, codes)
-        else:
-            _answer(call, request, codes)
-
-    node.store.when_durable(lsn, durable)
+        answer(ErrorCode.coordinator_not_available)
+    else:
+        node.store.when_durable(
+            lsn, lambda error: answer(ErrorCode.coordinator_not_available if error else ErrorCode.none)
+        )
 
 
 Codes = dict[tuple[str | UUID | None, int], ErrorCode]
@@ -143,37 +138,22 @@ def check_offsets(node: CoordinatorShard, topics: Any) -> Steps[CheckedOffsets]:
     return checked
 
 
-def refuse_all(call: Call, request: OffsetCommitRequest, code: ErrorCode) -> None:
+def refuse_all(call: Call, request: Any, code: ErrorCode) -> None:
     """Respond with `code` for every offset."""
-    _answer(call, request, defaultdict(lambda: code))
+    answer_partitions(call, request, defaultdict(lambda: code))
 
 
-def _fail(
-    call: Call,
-    request: OffsetCommitRequest,
-    codes: Codes,
-    error: ErrorCode = ErrorCode.coordinator_not_available,
+def answer_partitions(
+    call: Call, request: Any, codes: Mapping[Any, ErrorCode], error: ErrorCode = ErrorCode.none
 ) -> None:
-    _answer(call, request, {at: error if code is ErrorCode.none else code for at, code in codes.items()})
+    """Respond to OffsetCommit, TxnOffsetCommit or OffsetDelete. `error` is for the partitions that have no other."""
 
-
-def _answer(call: Call, request: OffsetCommitRequest, codes: Codes) -> None:
-    by_id = call.version >= TOPIC_ID_VERSION
-    call.answer(
-        topics=(
-            call.build(
-                "OffsetCommitResponseTopic",
-                **({"topic_id": topic.topic_id} if by_id else {"name": topic.name}),
-                partitions=(
-                    call.build(
-                        "OffsetCommitResponsePartition",
-                        partition_index=one.partition_index,
-                        error_code=codes[(topic_key(topic), one.partition_index)],
-                    )
-                    for one in topic.partitions
-                ),
-            )
-            for topic in request.topics
-            if topic.partitions
+    def result(topic: Any) -> Fields:
+        key = topic_key(topic)
+        partitions = (
+            {"partition_index": one.partition_index, "error_code": codes[key, one.partition_index] or error}
+            for one in topic.partitions
         )
-    )
+        return {"name" if isinstance(key, str) else "topic_id": key, "partitions": partitions}
+
+    call.answer(topics=(result(topic) for topic in request.topics if topic.partitions))

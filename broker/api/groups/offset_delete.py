@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from broker.api.groups.offset_commit import answer_partitions
 from broker.api.waits import catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
@@ -58,28 +59,6 @@ def handle(node: CoordinatorShard, call: Call, request: OffsetDeleteRequest) -> 
         if error is not None:
             call.answer(error_code=ErrorCode.coordinator_not_available, topics=())
         else:
-            _answer(call, request, codes)
+            answer_partitions(call, request, codes)
 
     node.store.when_durable(lsn, durable)
-
-
-def _answer(call: Call, request: OffsetDeleteRequest, codes: dict[TopicPartition, ErrorCode]) -> None:
-    call.answer(
-        error_code=ErrorCode.none,
-        topics=(
-            call.build(
-                "OffsetDeleteResponseTopic",
-                name=topic.name,
-                partitions=(
-                    call.build(
-                        "OffsetDeleteResponsePartition",
-                        partition_index=one.partition_index,
-                        error_code=codes[(topic.name, one.partition_index)],
-                    )
-                    for one in topic.partitions
-                ),
-            )
-            for topic in request.topics
-            if topic.partitions
-        ),
-    )

@@ -45,23 +45,17 @@ def handle(node: ShardsContext, call: Call, request: OffsetFetchRequest) -> Step
     elif isinstance(shard := shards[request.group_id], ErrorCode):
         _refuse(call, request, shard)
     else:
-        topics = _topics(
-            shard, call, request.group_id, request.topics, stable, seen, "OffsetFetchResponseTopic"
-        )
+        topics = _topics(shard, call, request.group_id, request.topics, stable, seen)
         call.answer(topics=topics, error_code=ErrorCode.none)
 
 
 def _refuse(call: Call, request: OffsetFetchRequest, code: ErrorCode) -> None:
     """Answer a request for one group with an error. Version 1 has no top-level error, so each partition carries it."""
     topics = (
-        call.build(
-            "OffsetFetchResponseTopic",
-            name=topic.name,
-            partitions=(
-                call.build("OffsetFetchResponsePartition", partition_index=index, **_nothing(code))
-                for index in topic.partition_indexes
-            ),
-        )
+        {
+            "name": topic.name,
+            "partitions": ({"partition_index": index, **_nothing(code)} for index in topic.partition_indexes),
+        }
         for topic in request.topics or ()
         if call.version < TOP_ERROR_VERSION
     )
@@ -99,21 +93,20 @@ def _group(
     seen: _Seen,
 ) -> Any:
     if isinstance(node, ErrorCode):
-        return call.build("OffsetFetchResponseGroup", group_id=group.group_id, topics=(), error_code=node)
+        return {"group_id": group.group_id, "topics": (), "error_code": node}
     refused = node.groups.validate_offset_fetch(
         group.group_id, getattr(group, "member_id", None), getattr(group, "member_epoch", -1)
     )
     topics: Iterable[Any] = ()
     if refused is ErrorCode.none:
-        topics = _topics(node, call, group.group_id, group.topics, stable, seen, "OffsetFetchResponseTopics")
-    return call.build("OffsetFetchResponseGroup", group_id=group.group_id, topics=topics, error_code=refused)
+        topics = _topics(node, call, group.group_id, group.topics, stable, seen)
+    return {"group_id": group.group_id, "topics": topics, "error_code": refused}
 
 
 def _topics(
-    node: CoordinatorShard, call: Call, group_id: str, wanted: Any, stable: bool, seen: _Seen, name: str
+    node: CoordinatorShard, call: Call, group_id: str, wanted: Any, stable: bool, seen: _Seen
 ) -> Iterator[Any]:
     by_id = call.version >= TOPIC_ID_VERSION
-    partition_name = name.replace("Topic", "Partition")
 
     def partitions(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Iterator[Any]:
         for index in indexes:
@@ -126,11 +119,10 @@ def _topics(
                     yield None
                     continue
                 seen.add((group_id, key, index))
-            yield call.build(partition_name, partition_index=index, **fields)
+            yield {"partition_index": index, **fields}
 
     def topic(key: Any, topic_name: str | None, indexes: Iterable[int]) -> Any:
-        identity = {"topic_id" if by_id else "name": key}
-        return call.build(name, **identity, partitions=partitions(key, topic_name, indexes))
+        return {"topic_id" if by_id else "name": key, "partitions": partitions(key, topic_name, indexes)}
 
     if wanted is None:
         committed: dict[str, set[int]] = {}

@@ -5,17 +5,9 @@ from __future__ import annotations
 import ipaddress
 from typing import Any, Final
 
-from broker.api.security.changes import (
-    READ_COST_US,
-    WRITE_COST_US,
-    answer,
-    answer_when_durable,
-    check_room,
-    result,
-    write,
-)
+from broker.api.security.changes import READ_COST_US, WRITE_COST_US, answer_when_durable, check_room, write
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.security import records
 from txn.store import Delete
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, AclFilter, Operation, PatternType, Permission, ResourceType
@@ -30,13 +22,13 @@ def describe(node: Controller, call: Call, request: DescribeAclsRequest) -> Step
     try:
         found = yield from _matching(node, _filter(node, request))
     except KafkaError as refused:
-        call.answer(**result(refused))
+        call.answer(**error_fields(refused))
         return
     by_resource: dict[tuple[int, str, int], dict[str, Any]] = {}
     for acl in found:
         by_resource.setdefault(acl[:3], {**_resource(acl), "acls": []})["acls"].append(_entry(acl))
         yield 1
-    answer(call, "resources", list(by_resource.values()), error_message=None)
+    call.answer(resources=list(by_resource.values()), error_message=None)
 
 
 @stepwise
@@ -48,9 +40,9 @@ def create(node: Controller, call: Call, request: CreateAclsRequest) -> Steps[No
             if node.store.get(put.key) is None:
                 check_room(node, records.ACLS, node.config.limits.acls, "ACLs")
                 write(node, put)
-            results.append(result(None))
+            results.append(error_fields(None))
         except KafkaError as refused:
-            results.append(result(refused))
+            results.append(error_fields(refused))
         yield WRITE_COST_US
     yield from answer_when_durable(node, call, "results", results)
 
@@ -67,11 +59,11 @@ def delete(node: Controller, call: Call, request: DeleteAclsRequest) -> Steps[No
         try:
             for acl in (yield from _matching(node, _filter(node, one))):
                 write(node, Delete(records.acl_key(acl)))
-                deleted.append(_resource(acl) | _entry(acl) | result(None))
+                deleted.append(_resource(acl) | _entry(acl) | error_fields(None))
                 yield WRITE_COST_US
-            results.append({"matching_acls": deleted, **result(None)})
+            results.append({"matching_acls": deleted, **error_fields(None)})
         except KafkaError as refused:
-            results.append(result(refused))
+            results.append(error_fields(refused))
         yield READ_COST_US
     yield from answer_when_durable(node, call, "filter_results", results)
 

@@ -5,15 +5,13 @@ Each item of a request is read, checked and written within one step, so pausing 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from broker.api.waits import result_of
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps
+from broker.net.call import Call, Fields, Steps, error_fields
 from txn.store import Op, StoreFailed
-from wire import codec
 from wire.errors import ErrorCode, KafkaError
 
 READ_COST_US: Final = 10
@@ -34,34 +32,16 @@ def check_room(node: Controller, prefix: str, limit: int, what: str) -> None:
         raise KafkaError(ErrorCode.policy_violation, f"the cluster has its limit of {limit} {what}")
 
 
-def answer_when_durable(
-    node: Controller, call: Call, field: str, results: Sequence[dict[str, Any]]
-) -> Steps[None]:
+def answer_when_durable(node: Controller, call: Call, field: str, results: list[Fields]) -> Steps[None]:
     """Respond when everything written so far is durable and in force on this node, or has failed.
 
     This waits even if the request wrote nothing: an earlier request for the same change may not be durable yet.
     """
     error = yield from result_of(partial(node.store.when_durable, node.store.lsn))
     if error is not None:
-        failed = result(_storage_error(error))
+        failed = error_fields(_storage_error(error))
         results = [one if one.get("error_code") else one | failed for one in results]
-    answer(call, field, results)
-
-
-def answer(call: Call, field: str, results: Sequence[dict[str, Any]], **fields: Any) -> None:
-    """Respond with an array of results, each of which may contain further arrays."""
-    size = sum(
-        1 + sum(len(part) for part in one.values() if isinstance(part, list)) for one in results[:1_001]
-    )
-    encode = partial(
-        codec.respond, call.api_key, call.version, call.correlation_id, **{field: results}, **fields
-    )
-    call.answer_encoded(encode, size)
-
-
-def result(error: KafkaError | None) -> dict[str, Any]:
-    """The error fields of a result."""
-    return {"error_code": error.code, "error_message": error.message} if error else {"error_message": None}
+    call.answer(**{field: results})
 
 
 def _storage_error(error: Exception) -> KafkaError:

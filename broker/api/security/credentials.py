@@ -8,17 +8,9 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any, Final
 
-from broker.api.security.changes import (
-    READ_COST_US,
-    WRITE_COST_US,
-    answer,
-    answer_when_durable,
-    check_room,
-    result,
-    write,
-)
+from broker.api.security.changes import READ_COST_US, WRITE_COST_US, answer_when_durable, check_room, write
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.security import records
 from broker.security.caller import MAX_USER_NAME_CHARS, is_valid_user_name
 from broker.security.credentials import Credential, UserCredentials
@@ -37,18 +29,20 @@ def describe(node: Controller, call: Call, request: DescribeUserScramCredentials
     for name, times in Counter(names).items():
         credentials = records.get_user(node.store, name, security)
         if times > 1:
-            fields = result(KafkaError(ErrorCode.duplicate_resource, f"the user {name!r} is named twice"))
+            fields = error_fields(
+                KafkaError(ErrorCode.duplicate_resource, f"the user {name!r} is named twice")
+            )
         elif not credentials:
-            fields = result(KafkaError(ErrorCode.resource_not_found, f"there is no user {name!r}"))
+            fields = error_fields(KafkaError(ErrorCode.resource_not_found, f"there is no user {name!r}"))
         else:
             infos = [
                 {"mechanism": one.mechanism.value, "iterations": one.iterations}
                 for one in credentials.values()
             ]
-            fields = {"credential_infos": infos, **result(None)}
+            fields = {"credential_infos": infos, **error_fields(None)}
         results.append({"user": name, **fields})
         yield 3 * READ_COST_US
-    answer(call, "results", results, error_message=None)
+    call.answer(results=results, error_message=None)
 
 
 @stepwise
@@ -67,9 +61,9 @@ def alter(node: Controller, call: Call, request: AlterUserScramCredentialsReques
             if not before:
                 check_room(node, records.USERS, node.config.limits.users, "users")
             write(node, records.put_user(name, after, node.config.security))
-            results.append({"user": name, **result(None)})
+            results.append({"user": name, **error_fields(None)})
         except KafkaError as refused:
-            results.append({"user": name, **result(refused)})
+            results.append({"user": name, **error_fields(refused)})
         yield WRITE_COST_US
     yield from answer_when_durable(node, call, "results", results)
 

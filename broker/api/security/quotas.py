@@ -5,17 +5,9 @@ from __future__ import annotations
 from operator import attrgetter
 from typing import Any, Final
 
-from broker.api.security.changes import (
-    READ_COST_US,
-    WRITE_COST_US,
-    answer,
-    answer_when_durable,
-    check_room,
-    result,
-    write,
-)
+from broker.api.security.changes import READ_COST_US, WRITE_COST_US, answer_when_durable, check_room, write
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.security import records
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind
 from wire.errors import ErrorCode, KafkaError
@@ -34,12 +26,14 @@ def describe(node: Controller, call: Call, request: DescribeClientQuotasRequest)
     components = {one.entity_type: one for one in request.components}
     if len(components) < len(request.components) or not all(map(_is_valid, request.components)):
         call.answer(
-            **result(_invalid("a filter names each entity type once, and a name only to match it exactly"))
+            **error_fields(
+                _invalid("a filter names each entity type once, and a name only to match it exactly")
+            )
         )
         return
     # Kafka's tools ask for "ip" as well. No such quota can be set here, so none is found.
     if not components.keys() <= {*ENTITY_TYPES, "ip"}:
-        call.answer(**result(KafkaError(ErrorCode.unsupported_version, "unknown entity type")))
+        call.answer(**error_fields(KafkaError(ErrorCode.unsupported_version, "unknown entity type")))
         return
     entries = []
     for entity, limits in records.all_quotas(node.store):
@@ -57,7 +51,7 @@ def describe(node: Controller, call: Call, request: DescribeClientQuotasRequest)
                     "values": [{"key": key, "value": value} for key, value in sorted(limits.items())],
                 }
             )
-    answer(call, "entries", entries, error_message=None)
+    call.answer(entries=entries, error_message=None)
 
 
 def _is_valid(component: Any) -> bool:
@@ -93,7 +87,7 @@ def alter(node: Controller, call: Call, request: AlterClientQuotasRequest) -> St
             error = refused
         ordered = sorted(entry.entity, key=attrgetter("entity_type"))
         parts = [{"entity_type": one.entity_type, "entity_name": one.entity_name} for one in ordered]
-        results.append({"entity": parts, **result(error)})
+        results.append({"entity": parts, **error_fields(error)})
         yield WRITE_COST_US
     yield from answer_when_durable(node, call, "entries", results)
 

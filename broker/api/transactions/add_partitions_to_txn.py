@@ -27,7 +27,7 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
-            call.answer(results_by_topic_v3_and_below=_results(call, request.v3_and_below_topics, codes))
+            call.answer(results_by_topic_v3_and_below=_results(request.v3_and_below_topics, codes))
 
         yield from _add(
             node,
@@ -43,13 +43,8 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
     pending = Countdown(lambda: call.answer(error_code=ErrorCode.none, results_by_transaction=results))
 
     def report(transaction: AddPartitionsToTxnTransaction, codes: dict[tuple[str, int], ErrorCode]) -> None:
-        results.append(
-            call.build(
-                "AddPartitionsToTxnResult",
-                transactional_id=transaction.transactional_id,
-                topic_results=_results(call, transaction.topics, codes),
-            )
-        )
+        topics = _results(transaction.topics, codes)
+        results.append({"transactional_id": transaction.transactional_id, "topic_results": topics})
         pending.arrive()
 
     for one in request.transactions:
@@ -123,20 +118,15 @@ def _exists(node: CoordinatorShard, at: tuple[str, int]) -> bool:
 
 
 def _results(
-    call: Call, topics: Sequence[AddPartitionsToTxnTopic], codes: dict[tuple[str, int], ErrorCode]
+    topics: Sequence[AddPartitionsToTxnTopic], codes: dict[tuple[str, int], ErrorCode]
 ) -> Iterator[Any]:
     return (
-        call.build(
-            "AddPartitionsToTxnTopicResult",
-            name=topic.name,
-            results_by_partition=(
-                call.build(
-                    "AddPartitionsToTxnPartitionResult",
-                    partition_index=index,
-                    partition_error_code=codes[(topic.name, index)],
-                )
+        {
+            "name": topic.name,
+            "results_by_partition": (
+                {"partition_index": index, "partition_error_code": codes[(topic.name, index)]}
                 for index in topic.partitions
             ),
-        )
+        }
         for topic in topics
     )

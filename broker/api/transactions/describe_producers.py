@@ -31,40 +31,32 @@ def handle(node: NodeContext, call: Call, request: DescribeProducersRequest) -> 
             if node.cluster.node_id not in node.cluster.leadership(partition).replicas:
                 raise KafkaError(ErrorCode.not_leader_or_follower)
         except KafkaError as refused:
-            return call.build(
-                "PartitionResponse", partition_index=index, error_code=refused.code, active_producers=()
-            )
-        return call.build(
-            "PartitionResponse",
-            partition_index=index,
-            error_code=ErrorCode.none,
-            active_producers=_producers(call, partition),
-        )
+            return {"partition_index": index, "error_code": refused.code, "active_producers": ()}
+        return {
+            "partition_index": index,
+            "error_code": ErrorCode.none,
+            "active_producers": _producers(partition),
+        }
 
     call.answer(
         topics=(
-            call.build(
-                "TopicResponse",
-                name=topic.name,
-                partitions=(one(topic.name, index) for index in topic.partition_indexes),
-            )
+            {"name": topic.name, "partitions": (one(topic.name, index) for index in topic.partition_indexes)}
             for topic in request.topics
         )
     )
 
 
-def _producers(call: Call, partition: Partition) -> Iterator[Any]:
+def _producers(partition: Partition) -> Iterator[Any]:
     open_offsets = {key[0]: first for key, first in partition.transactions.open_transactions()}
     return (
-        call.build(
-            "ProducerState",
-            producer_id=producer_id,
-            producer_epoch=state.epoch,
-            last_sequence=state.batches[-1][1],
-            last_timestamp=state.active_ms,
+        {
+            "producer_id": producer_id,
+            "producer_epoch": state.epoch,
+            "last_sequence": state.batches[-1][1],
+            "last_timestamp": state.active_ms,
             # Kafka takes this from the last transaction marker, and sealog writes none.
-            coordinator_epoch=_NONE,
-            current_txn_start_offset=open_offsets.get(producer_id, _NONE),
-        )
+            "coordinator_epoch": _NONE,
+            "current_txn_start_offset": open_offsets.get(producer_id, _NONE),
+        }
         for producer_id, state in partition.producers.states.copy().items()
     )

@@ -26,30 +26,25 @@ def _state(node: CoordinatorShard | ErrorCode, call: Call, name: str) -> Any:
     held = None if isinstance(node, ErrorCode) else node.coordinator.get(name)
     if held is None:
         code = ErrorCode.transactional_id_not_found if name else ErrorCode.invalid_request
-        return call.build(
-            "TransactionState",
-            error_code=node if name and isinstance(node, ErrorCode) else code,
-            transactional_id=name,
-            transaction_start_time=_NO_TIME,
-            producer_id=-1,
-            producer_epoch=-1,
-        )
+        return {
+            "error_code": node if name and isinstance(node, ErrorCode) else code,
+            "transactional_id": name,
+            "transaction_start_time": _NO_TIME,
+            "producer_id": -1,
+            "producer_epoch": -1,
+        }
     partitions: dict[str, list[int]] = {}
     if held.open is not None:
         call.meter.spent_us += len(held.open.partitions)
         for topic, index in sorted(held.open.partitions):
             partitions.setdefault(topic, []).append(index)
-    return call.build(
-        "TransactionState",
-        error_code=ErrorCode.none,
-        transactional_id=name,
-        transaction_state=state_name(held),
-        transaction_timeout=held.timeout_ms,
-        transaction_start_time=held.open.created_ms if held.open is not None else _NO_TIME,
-        producer_id=held.producer_id,
-        producer_epoch=held.epoch,
-        topics=(
-            call.build("TopicData", topic=topic, partitions=tuple(indexes))
-            for topic, indexes in partitions.items()
-        ),
-    )
+    return {
+        "error_code": ErrorCode.none,
+        "transactional_id": name,
+        "transaction_state": state_name(held),
+        "transaction_timeout": held.timeout_ms,
+        "transaction_start_time": held.open.created_ms if held.open is not None else _NO_TIME,
+        "producer_id": held.producer_id,
+        "producer_epoch": held.epoch,
+        "topics": ({"topic": topic, "partitions": tuple(indexes)} for topic, indexes in partitions.items()),
+    }

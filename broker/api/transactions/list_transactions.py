@@ -46,15 +46,10 @@ def handle(node: ShardsContext, call: Call, request: ListTransactionsRequest) ->
         if pattern is not None and pattern.fullmatch(held.name) is None:
             continue
         found.append(
-            call.build(
-                "TransactionState",
-                transactional_id=held.name,
-                producer_id=held.producer_id,
-                transaction_state=state,
-            )
+            {"transactional_id": held.name, "producer_id": held.producer_id, "transaction_state": state}
         )
     call.answer(
         error_code=ErrorCode.none,
         unknown_state_filters=tuple(sorted(states - KNOWN)),
-        transaction_states=tuple(found),
+        transaction_states=found,
     )

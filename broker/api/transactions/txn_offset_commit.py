@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
-from broker.api.groups.offset_commit import CheckedOffsets, Codes, check_offsets, empty_group_error
+from broker.api.groups.offset_commit import (
+    CheckedOffsets,
+    Codes,
+    answer_partitions,
+    check_offsets,
+    empty_group_error,
+)
 from broker.api.transactions.txn_errors import code_for
 from broker.api.waits import pause, result_of
 from broker.coordinator.shard import CoordinatorShard
@@ -112,43 +118,8 @@ def _validate(
 
 
 def _reply(call: Call, request: TxnOffsetCommitRequest, codes: Codes, error: KafkaError | None) -> None:
-    if error is not None:
-        code = code_for(call, error.code)
-        if (
-            code is ErrorCode.transaction_abortable
-            and call.version >= IMPLICIT_ADD_VERSION
-            and request.member_id
-        ):
-            # Plain clients abort and continue on either error, but Kafka Streams 4.3 only on this one.
-            code = ErrorCode.illegal_generation
-        for at, known in codes.items():
-            if known is ErrorCode.none:
-                codes[at] = code
-    _answer(call, request, codes)
-
-
-def refuse_all(call: Call, request: TxnOffsetCommitRequest, code: ErrorCode) -> None:
-    """Respond with `code` for every offset."""
-    at = ((topic.name, one.partition_index) for topic in request.topics for one in topic.partitions)
-    _answer(call, request, dict.fromkeys(at, code))
-
-
-def _answer(call: Call, request: TxnOffsetCommitRequest, codes: Codes) -> None:
-    call.answer(
-        topics=(
-            call.build(
-                "TxnOffsetCommitResponseTopic",
-                name=topic.name,
-                partitions=(
-                    call.build(
-                        "TxnOffsetCommitResponsePartition",
-                        partition_index=one.partition_index,
-                        error_code=codes[(topic.name, one.partition_index)],
-                    )
-                    for one in topic.partitions
-                ),
-            )
-            for topic in request.topics
-            if topic.partitions
-        )
-    )
+    code = ErrorCode.none if error is None else code_for(call, error.code)
+    if code is ErrorCode.transaction_abortable and call.version >= IMPLICIT_ADD_VERSION and request.member_id:
+        # Plain clients abort and continue on either error, but Kafka Streams 4.3 only on this one.
+        code = ErrorCode.illegal_generation
+    answer_partitions(call, request, codes, code)

@@ -102,25 +102,19 @@ def _answer(
 ) -> None:
     call.answer(
         markers=(
-            call.build(
-                "WritableTxnMarkerResult",
-                producer_id=marker.producer_id,
-                topics=(
-                    call.build(
-                        "WritableTxnMarkerTopicResult",
-                        name=topic.name,
-                        partitions=(
-                            call.build(
-                                "WritableTxnMarkerPartitionResult",
-                                partition_index=index,
-                                error_code=codes[(number, topic.name, index)],
-                            )
+            {
+                "producer_id": marker.producer_id,
+                "topics": (
+                    {
+                        "name": topic.name,
+                        "partitions": (
+                            {"partition_index": index, "error_code": codes[(number, topic.name, index)]}
                             for index in topic.partition_indexes
                         ),
-                    )
+                    }
                     for topic in marker.topics
                 ),
-            )
+            }
             for number, marker in enumerate(request.markers)
         )
     )

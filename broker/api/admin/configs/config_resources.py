@@ -16,7 +16,7 @@ from broker.api.waits import Countdown
 from broker.config import group_settings, topic_names, topic_settings
 from broker.config.value_types import ConfigType
 from broker.controller.controller import Controller
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from txn import keys
 from wire.errors import ErrorCode, KafkaError
@@ -150,17 +150,15 @@ def alter(
     """Alter every resource of a request. `changed` returns a resource's complete new settings."""
     times = Counter((wanted.resource_type, wanted.resource_name) for wanted in request.resources)
     results: list[Any] = []
-    pending = Countdown(lambda: call.answer(responses=tuple(results)))
+    pending = Countdown(lambda: call.answer(responses=results))
 
     def report(wanted: Any, error: KafkaError | None) -> None:
         results.append(
-            call.build(
-                "AlterConfigsResourceResponse",
-                error_code=error.code if error else ErrorCode.none,
-                error_message=error.message if error else None,
-                resource_type=wanted.resource_type,
-                resource_name=wanted.resource_name,
-            )
+            {
+                **error_fields(error),
+                "resource_type": wanted.resource_type,
+                "resource_name": wanted.resource_name,
+            }
         )
         pending.arrive()
 

@@ -16,7 +16,7 @@ from broker.api.context import NodeContext
 from broker.config import group_settings, topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
-from broker.net.call import Call, once_each
+from broker.net.call import Call, Fields, error_fields, once_each
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DescribeConfigsRequest, DescribeConfigsResource
 
@@ -33,31 +33,15 @@ def handle(node: NodeContext, call: Call, request: DescribeConfigsRequest) -> No
 def _resource(
     node: NodeContext, call: Call, request: DescribeConfigsRequest, resource: DescribeConfigsResource
 ) -> Any:
+    named = {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
     try:
         entries = list(_entries(node, resource.resource_type, resource.resource_name))
     except KafkaError as refused:
-        return call.build(
-            "DescribeConfigsResult",
-            error_code=refused.code,
-            error_message=refused.message,
-            resource_type=resource.resource_type,
-            resource_name=resource.resource_name,
-            configs=(),
-        )
+        return named | error_fields(refused)
     call.meter.spent_us += 5 * len(entries)
-    names = frozenset(resource.configuration_keys or ())
-    return call.build(
-        "DescribeConfigsResult",
-        error_code=ErrorCode.none,
-        error_message=None,
-        resource_type=resource.resource_type,
-        resource_name=resource.resource_name,
-        configs=tuple(
-            _config(call, request, entry, chain)
-            for entry, chain in entries
-            if not names or entry.name in names  # none named: all of them, as in Kafka
-        ),
-    )
+    names = frozenset(resource.configuration_keys or ())  # none named: all of them, as in Kafka
+    configs = [_config(request, entry, chain) for entry, chain in entries if not names or entry.name in names]
+    return {**named, **error_fields(None), "configs": configs}
 
 
 _DEFAULT_IS_NO_SYNONYM = frozenset({"retention.ms", "segment.ms"})
@@ -114,20 +98,23 @@ def _topic_entry(
     return Entry(setting.name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 
 
-def _config(call: Call, request: DescribeConfigsRequest, entry: Entry, chain: _Chain) -> Any:
-    return call.build(
-        "DescribeConfigsResourceResult",
-        name=entry.name,
-        value=entry.value,
-        read_only=entry.read_only,
-        config_source=int(entry.source),
-        is_sensitive=False,
-        synonyms=tuple(
-            call.build("DescribeConfigsSynonym", name=name, value=value, source=int(source))
-            for source, name, value in chain
-        )
-        if request.include_synonyms
-        else (),
-        config_type=int(entry.type),
-        documentation=entry.documentation if getattr(request, "include_documentation", False) else None,
-    )
+def config_fields(entry: Entry) -> Fields:
+    """Return what DescribeConfigs and CreateTopics both report about a setting."""
+    return {
+        "name": entry.name,
+        "value": entry.value,
+        "read_only": entry.read_only,
+        "config_source": int(entry.source),
+        "is_sensitive": False,
+    }
+
+
+def _config(request: DescribeConfigsRequest, entry: Entry, chain: _Chain) -> Fields:
+    synonyms = chain if request.include_synonyms else ()
+    return config_fields(entry) | {
+        "synonyms": [
+            {"name": name, "value": value, "source": int(source)} for source, name, value in synonyms
+        ],
+        "config_type": int(entry.type),
+        "documentation": entry.documentation if getattr(request, "include_documentation", False) else None,
+    }

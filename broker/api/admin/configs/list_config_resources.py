@@ -34,9 +34,7 @@ def handle(node: NodeContext, call: Call, request: ListConfigResourcesRequest) -
     }
     visible = {GROUP_RESOURCE: call.visibility.group, TOPIC_RESOURCE: call.visibility.topic}
     resources = (
-        call.build("ConfigResource", resource_name=name, resource_type=kind)
-        if kind not in visible or visible[kind](name)
-        else None
+        {"resource_name": name, "resource_type": kind} if kind not in visible or visible[kind](name) else None
         for kind, listed in names.items()
         if kind in types
         for name in listed()
