@@ -11,15 +11,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from functools import partial
 from typing import Any, Final, NamedTuple
 
+from broker.api.waits import pause
 from broker.coordinator.manager import LOAD_WAIT_MS, ShardManager
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps
-from broker.net.pacing import Step
 from storage.io.clock import Scheduler
-from txn.retry import AGAIN_MS
 from wire.errors import ErrorCode
 
 PRUNE_CALLS: Final = 16
@@ -86,13 +84,13 @@ class ShardCalls:
         while True:
             found = self.manager.find(number)
             if found is ErrorCode.coordinator_load_in_progress:
-                yield partial(self._await_load, number)
+                yield lambda resume: self.manager.when_found(number, lambda _: resume())
                 found = self.manager.find(number)
             if isinstance(found, ErrorCode):
                 return found
             if found.is_active_leader:
                 break
-            yield self._pause
+            yield pause(self._scheduler)
         if call not in self._calls[number]:
             call.confirm_before_answer(self.manager.begin_confirmation(number))
             self._remember(call, number)
@@ -124,7 +122,7 @@ class ShardCalls:
         manager = self.manager
         deadline_ms = self._scheduler.monotonic_ms() + LOAD_WAIT_MS
         while manager.is_loading and self._scheduler.monotonic_ms() < deadline_ms:
-            yield self._pause
+            yield pause(self._scheduler)
         if manager.is_loading or not manager.all_have_leaders:
             return None
         shards = list(manager)
@@ -132,12 +130,6 @@ class ShardCalls:
             call.confirm_before_answer(manager.begin_confirmation(shard.number))
             self._remember(call, shard.number)
         return shards
-
-    def _await_load(self, number: int, resume: Step) -> None:
-        self.manager.when_found(number, lambda _: resume())
-
-    def _pause(self, resume: Step) -> None:
-        self._scheduler.call_later(AGAIN_MS, resume)
 
     def _remember(self, call: Call, number: int) -> None:
         calls = self._calls[number]

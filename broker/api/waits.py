@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, TypeVar
 from uuid import UUID
 
 from broker.coordinator.shard import CoordinatorShard
-from broker.net.call import Steps
+from broker.net.call import Steps, Wait
 from broker.net.pacing import Step
+from storage.io.clock import Scheduler
 from txn.retry import AGAIN_MS
 
 T = TypeVar("T")
@@ -63,13 +65,9 @@ def catch_up_on_topics(node: CoordinatorShard, topics: Iterable[tuple[Any, int]]
 def await_deletions(node: CoordinatorShard) -> Steps[None]:
     """Wait while this node is known to have missed a deletion. A topic's name may belong to a new topic by now."""
     while node.lacks_deletion():
-        yield pause(node)
+        yield pause(node.scheduler)
 
 
-def pause(node: CoordinatorShard) -> Callable[[Step], None]:
+def pause(scheduler: Scheduler, delay_ms: float = AGAIN_MS) -> Wait:
     """Return a step that resumes a little later."""
-
-    def start(resume: Step) -> None:
-        node.scheduler.call_later(AGAIN_MS, resume)
-
-    return start
+    return partial(scheduler.call_later, delay_ms)

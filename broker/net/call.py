@@ -37,7 +37,7 @@ P = ParamSpec("P")
 
 Deliver = Callable[["Call", Sequence[Buffer] | None], None]
 """Receives the call as an argument. A closure over the call would make a reference cycle for each request."""
-Wait = Callable[[Step], None]
+Wait = Callable[[Step], object]
 """Starts something and calls the given function when it has finished."""
 Steps = Generator[int | Wait, None, T]
 """Work that can be paused. It yields an estimated cost in microseconds, or something to wait for."""

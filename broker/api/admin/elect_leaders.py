@@ -7,13 +7,12 @@ never succeeds, because Raft cannot elect a leader without a majority.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from functools import partial
 from typing import Any, Final
 
+from broker.api.waits import pause
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps, error_fields, stepwise
-from broker.net.pacing import Step
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import ElectLeadersRequest
@@ -118,11 +117,7 @@ def _transfer(node: Controller, transfers: dict[Partition, int], deadline_ms: fl
             yield _PARTITION_COST_US
         if not transfers or node.scheduler.monotonic_ms() >= deadline_ms:
             return
-        yield partial(_after_poll_interval, node)
-
-
-def _after_poll_interval(node: Controller, resume: Step) -> None:
-    node.scheduler.call_later(POLL_MS, resume)
+        yield pause(node.scheduler, POLL_MS)
 
 
 def _topic_result(name: str, errors: dict[int, KafkaError | None]) -> Any:

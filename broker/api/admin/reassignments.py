@@ -6,13 +6,14 @@ The checks and error codes follow Kafka's ReplicationControlManager.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from typing import Any, Final
 
+from broker.api.waits import result_of
 from broker.controller.controller import Controller
 from broker.metadata.assignment import replica_list_problem
 from broker.metadata.reassignments import Progress
 from broker.net.call import Call, Fields, Steps, error_fields, once_each, stepwise
-from broker.net.pacing import Step
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import AlterPartitionReassignmentsRequest, ListPartitionReassignmentsRequest
@@ -72,17 +73,8 @@ def _alter_topic(
         yield _PARTITION_COST_US + len(replicas or ()) // 10
     if not accepted:
         return errors
-    outcome: list[KafkaError | None] = []
-
-    def write(resume: Step) -> None:
-        def done(error: KafkaError | None) -> None:
-            outcome.append(error)
-            resume()
-
-        node.partition_placement.reassign(topic, accepted, done)
-
-    yield write
-    return errors if outcome[0] is None else errors | dict.fromkeys(accepted, outcome[0])
+    error = yield from result_of(partial(node.partition_placement.reassign, topic, accepted))
+    return errors if error is None else errors | dict.fromkeys(accepted, error)
 
 
 def _check(

@@ -7,13 +7,12 @@ connection opens or closes (rdkafka_coord.c).
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 from broker.api.context import NodeContext
+from broker.api.waits import pause
 from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
 from broker.net.call import Call, Steps, stepwise
-from broker.net.pacing import Step
 from wire.errors import ErrorCode
 from wire.request_types import FindCoordinatorRequest
 
@@ -33,7 +32,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         if node.scheduler.monotonic_ms() > deadline_ms:
             call.disconnect("no leader of the coordinator shard is known")
             return
-        yield partial(_pause, node)
+        yield pause(node.scheduler, RECHECK_MS)
     brokers = {broker.id: broker for broker in on_listener(view.brokers(), call.caller.listener)}
 
     def find(key: str) -> dict[str, Any]:
@@ -54,10 +53,6 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         call.answer(coordinators=({"key": key, **find(key)} for key in keys))
     else:
         call.answer(**find(request.key))
-
-
-def _pause(node: NodeContext, resume: Step) -> None:
-    node.scheduler.call_later(RECHECK_MS, resume)
 
 
 def _any_has_leader(node: NodeContext, keys: tuple[str, ...]) -> Steps[bool]:

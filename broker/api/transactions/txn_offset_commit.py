@@ -80,7 +80,7 @@ def _commit(
             asked |= holders
             yield from result_of(partial(participant.settle, holders))
         elif not node.store.takes():
-            yield pause(node)
+            yield pause(node.scheduler)
         else:
             break
     if not holders:
