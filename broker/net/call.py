@@ -28,6 +28,7 @@ from broker.security.visibility import UNRESTRICTED, Visibility
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.admin import private_api
+from wire.admin.private_answer import Answer
 from wire.errors import KafkaError
 from wire.records.cost import Meter, TooExpensiveError
 
@@ -210,8 +211,10 @@ class Call(Struct, eq=False):
         self.answered = True
         self._deliver(self, buffers)
 
-    def answer_private(self, response: private_api.Response) -> None:
+    def answer_private(self, response: Answer | KafkaError) -> None:
         """Respond to a request of one of sealog's own APIs."""
+        if isinstance(response, KafkaError):
+            response = Answer(error=int(response.code), message=response.message)
         if response.error:
             self.stats.errors[response.error_code] += 1
         self.answer_raw([private_api.encode_response(self.correlation_id, response)])

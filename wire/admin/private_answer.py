@@ -8,7 +8,10 @@ from wire.errors import ErrorCode
 
 
 class Answer(Struct, frozen=True, kw_only=True):
-    """Base class of responses. `error` is a Kafka error code (0 for success); `message` explains it."""
+    """Base class of responses. `error` is a Kafka error code (0 for success); `message` explains it.
+
+    Every field of a subclass has a default, so that an error can be sent as an instance of this class.
+    """
 
     error: int = 0
     message: str | None = None

@@ -12,28 +12,21 @@ from typing import Any, Final
 import msgspec
 
 from wire.admin import cluster, inspection, layouts, multi_producer, restore
+from wire.admin.private_answer import Answer
 from wire.apis import ApiKey
 from wire.errors import MalformedRequest
 
 Request = multi_producer.Request | layouts.Request | cluster.Request | inspection.Request | restore.Request
-Response = (
-    multi_producer.Response | layouts.Response | cluster.Response | inspection.Response | restore.Response
-)
 
-_REQUESTS: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Request),
-    ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Request),
-    ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Request),
-    ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Request),
-    ApiKey.SEALOG_RESTORE: msgspec.msgpack.Decoder(restore.Request),
+_MESSAGES: Final[dict[int, Any]] = {
+    ApiKey.SEALOG_MULTI_PRODUCER: multi_producer,
+    ApiKey.SEALOG_LAYOUT: layouts,
+    ApiKey.SEALOG_CLUSTER: cluster,
+    ApiKey.SEALOG_INSPECT: inspection,
+    ApiKey.SEALOG_RESTORE: restore,
 }
-_RESPONSES: Final[dict[int, msgspec.msgpack.Decoder[Any]]] = {
-    ApiKey.SEALOG_MULTI_PRODUCER: msgspec.msgpack.Decoder(multi_producer.Response),
-    ApiKey.SEALOG_LAYOUT: msgspec.msgpack.Decoder(layouts.Response),
-    ApiKey.SEALOG_CLUSTER: msgspec.msgpack.Decoder(cluster.Response),
-    ApiKey.SEALOG_INSPECT: msgspec.msgpack.Decoder(inspection.Response),
-    ApiKey.SEALOG_RESTORE: msgspec.msgpack.Decoder(restore.Response),
-}
+_REQUESTS: Final = {key: msgspec.msgpack.Decoder(one.Request) for key, one in _MESSAGES.items()}
+_RESPONSES: Final = {key: msgspec.msgpack.Decoder(one.Response) for key, one in _MESSAGES.items()}
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _REQUEST_HEADER: Final = struct.Struct(">ihhih")
 _RESPONSE_HEADER: Final = struct.Struct(">ii")
@@ -51,7 +44,7 @@ def decode_request(api_key: int, body: bytes | memoryview) -> Any:
         raise MalformedRequest(str(error)) from None
 
 
-def encode_response(correlation_id: int, response: Response) -> bytes:
+def encode_response(correlation_id: int, response: Answer) -> bytes:
     """Return a complete response frame, including its length prefix."""
     body = _ENCODER.encode(response)
     return _RESPONSE_HEADER.pack(4 + len(body), correlation_id) + body

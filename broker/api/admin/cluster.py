@@ -28,18 +28,18 @@ def handle(node: Controller, call: Call, request: messages.Request) -> None:
         return
     if not view.has_peers:
         why = f"this is a single broker; restart it with --peers {view.node_id}@HOST:PORT to let other nodes join"
-        _refuse(call, KafkaError(ErrorCode.invalid_request, why))
+        call.answer_private(KafkaError(ErrorCode.invalid_request, why))
         return
     try:
         _change(node, call, view, request)
     except KafkaError as error:
-        _refuse(call, error)
+        call.answer_private(error)
     except Conflict:
-        _refuse(
-            call, KafkaError(ErrorCode.invalid_update_version, "conflict with a concurrent change; try again")
+        call.answer_private(
+            KafkaError(ErrorCode.invalid_update_version, "conflict with a concurrent change; try again")
         )
     except StoreFailed as failure:
-        _refuse(call, KafkaError(ErrorCode.kafka_storage_error, str(failure)))
+        call.answer_private(KafkaError(ErrorCode.kafka_storage_error, str(failure)))
 
 
 def _change(
@@ -73,7 +73,7 @@ def _change(
         if error is None:
             call.answer_private(messages.Response(plan=plan, changed=True))
         else:
-            _refuse(call, KafkaError(ErrorCode.kafka_storage_error, str(error)))
+            call.answer_private(KafkaError(ErrorCode.kafka_storage_error, str(error)))
 
     node.store.when_durable(lsn, durable)
 
@@ -118,7 +118,3 @@ def _status(node: Controller, view: RangesView, call: Call) -> messages.Response
         ranges=tuple(describe_range(one) for one in ranges),
         plan=_plan(node, ranges, nodes),
     )
-
-
-def _refuse(call: Call, error: KafkaError) -> None:
-    call.answer_private(messages.Response(error=int(error.code), message=error.message))

@@ -20,6 +20,7 @@ MAX_ABORTED_RANGES = 10_000
 
 @stepwise
 def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> Steps[None]:
+    response: inspection.Response | KafkaError
     match request:
         case inspection.DescribeNode():
             status = shown_status(node.monitor.describe_node(), call.visibility, node.topics)
@@ -28,9 +29,9 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> S
         case inspection.DescribeTransactions() if (
             node.shards.manager.is_loading or not node.shards.manager.all_have_leaders
         ):
-            response = inspection.Response(
-                error=int(ErrorCode.coordinator_load_in_progress),
-                message="a coordinator shard has no leader or is loading, so the list would be incomplete",
+            response = KafkaError(
+                ErrorCode.coordinator_load_in_progress,
+                "a coordinator shard has no leader or is loading, so the list would be incomplete",
             )
         case inspection.DescribeTransactions():
             found = node.monitor.describe_transactions(request, call.visibility.transactional_id)
@@ -40,7 +41,7 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> S
             try:
                 response = inspection.Response(partition=(yield from _describe_partition(node, request)))
             except KafkaError as error:
-                response = inspection.Response(error=int(error.code), message=error.message)
+                response = error.with_traceback(None)
     call.answer_private(response)
 
 

@@ -22,10 +22,9 @@ from wire.errors import ErrorCode, KafkaError
 def handle(node: Controller, call: Call, request: messages.Request) -> None:
     def reply(result: Arranged | KafkaError) -> None:
         if isinstance(result, KafkaError):
-            response = messages.Response(error=int(result.code), message=result.message)
+            call.answer_private(result)
         else:
-            response = messages.Response(ranges=result.ranges, changed=result.changed)
-        call.answer_private(response)
+            call.answer_private(messages.Response(ranges=result.ranges, changed=result.changed))
 
     topic = node.topics.get(request.topic)
     if topic is None:
@@ -46,9 +45,7 @@ def handle(node: Controller, call: Call, request: messages.Request) -> None:
 
 def _replicate(node: Controller, call: Call, topic: ReplicatedTopic, factor: int) -> None:
     def done(error: KafkaError | None) -> None:
-        call.answer_private(
-            messages.Response(error=int(error.code), message=error.message) if error else messages.Response(),
-        )
+        call.answer_private(error or messages.Response())
 
     try:
         node.cluster.replication_factor(factor)

@@ -44,7 +44,7 @@ def _read(node: Controller, job: Callable[[Bucket], T], done: Callable[[T | Fail
 
 def _listed(node: Controller, call: Call, found: list[tuple[str, UUID]] | Failure) -> None:
     if isinstance(found, Failure):
-        _refuse(call, KafkaError(ErrorCode.kafka_storage_error, found.message))
+        call.answer_private(KafkaError(ErrorCode.kafka_storage_error, found.message))
         return
     url = node.config.remote_storage.url or "the object store in the broker's data directory"
     topics = tuple(messages.StoredTopic(topic=name, topic_id=topic_id) for name, topic_id in found)
@@ -67,7 +67,7 @@ def _answer_if_known(node: Controller, call: Call, request: messages.Restore) ->
         if error is None:
             call.answer_private(response)
         else:
-            _refuse(call, KafkaError(ErrorCode.kafka_storage_error, str(error)))
+            call.answer_private(KafkaError(ErrorCode.kafka_storage_error, str(error)))
 
     node.store.when_durable(node.store.lsn, durable)
     return True
@@ -79,7 +79,7 @@ def _examined(
     if _answer_if_known(node, call, request):
         return
     if isinstance(found, Failure):
-        _refuse(call, KafkaError(ErrorCode.kafka_storage_error, found.message))
+        call.answer_private(KafkaError(ErrorCode.kafka_storage_error, found.message))
     elif (
         found is None
         or found.manifest.topic != request.topic
@@ -94,7 +94,7 @@ def _examined(
         try:
             _restore(node, call, request, found)
         except KafkaError as refused:
-            _refuse(call, refused)
+            call.answer_private(refused)
 
 
 def _restore(node: Controller, call: Call, request: messages.Restore, found: StoredLog) -> None:
@@ -120,10 +120,7 @@ def _restore(node: Controller, call: Call, request: messages.Restore, found: Sto
         return
 
     def created(result: ReplicatedTopic | KafkaError) -> None:
-        if isinstance(result, KafkaError):
-            _refuse(call, result)
-        else:
-            call.answer_private(replace(response, state="restored"))
+        call.answer_private(result if isinstance(result, KafkaError) else replace(response, state="restored"))
 
     ends = [state.end for state in manifest.partitions]
     ops = [
@@ -166,7 +163,3 @@ def _describe(found: StoredLog, config: dict[str, str]) -> messages.Backup:
         config=config,
         partitions=tuple(partitions),
     )
-
-
-def _refuse(call: Call, error: KafkaError) -> None:
-    call.answer_private(messages.Response(error=int(error.code), message=error.message))

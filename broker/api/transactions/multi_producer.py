@@ -19,10 +19,7 @@ from wire.errors import ErrorCode, KafkaError
 @stepwise
 def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Steps[None]:
     def reply(result: GroupOutcome | KafkaError) -> None:
-        if isinstance(result, KafkaError):
-            call.answer_private(messages.Response(error=int(result.code), message=result.message))
-            return
-        call.answer_private(_response(result, repeated=result.repeated))
+        call.answer_private(result if isinstance(result, KafkaError) else _response(result, result.repeated))
 
     groups = node.coordinator.multi_producer
     at = (request.sink, request.batch, request.attempt)
@@ -64,7 +61,7 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
 
 def refuse(call: Call, request: messages.Request, code: ErrorCode) -> None:
     message = f"this node cannot coordinate sink {request.sink!r} at the moment"
-    call.answer_private(messages.Response(error=int(code), message=message))
+    call.answer_private(KafkaError(code, message))
 
 
 def _belongs_to(sink: str, member: messages.Member) -> bool:
@@ -110,7 +107,7 @@ def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
     call.answer_private(replace(found, undecided=undecided))
 
 
-def _response(done: GroupOutcome, *, repeated: bool) -> messages.Response:
+def _response(done: GroupOutcome, repeated: bool) -> messages.Response:
     return messages.Response(
         batch=done.batch,
         attempt=done.attempt,
