@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from broker.net.call import Call
-from broker.net.session import RequestTarget
+from broker.net.gate import RequestTarget
 from wire import apis
 from wire.errors import ErrorCode
 from wire.request_types import ApiVersionsRequest

@@ -5,10 +5,10 @@ The permissions follow Apache Kafka 4.3, error code by error code. `wire.apis` h
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from enum import Enum, auto
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from broker.api import api_versions
 from broker.api.admin import (
@@ -62,7 +62,7 @@ from broker.api.transactions import (
     txn_offset_commit,
     write_txn_markers,
 )
-from broker.net.call import Call
+from broker.net.gate import Handler
 from broker.security import coordinator_checks, topic_checks
 from broker.security.permissions import (
     ALTER,
@@ -109,9 +109,6 @@ from broker.security.screening import (
 )
 from wire.acls import Operation
 from wire.apis import ApiKey
-
-Handler = Callable[[Any, Call, Any], None]
-"""Takes a context of `broker.api.context`, the call, and the decoded request. It answers once, now or later."""
 
 
 class RunsOn(Enum):

@@ -15,18 +15,17 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from typing_extensions import Buffer
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
-from broker.api.context import DataContext, MonitoredContext
 from broker.api.data import metadata
 from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
 from broker.api.shard_calls import ShardCalls, ShardKey
-from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, Handler, RunsOn
+from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
 from broker.api.transactions import init_producer_id
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
@@ -37,6 +36,7 @@ from broker.health.monitor import Monitor
 from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps
 from broker.net.fetch_session_cache import FetchSessionCache
+from broker.net.gate import Handler
 from broker.net.read_ahead import Budget
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
@@ -94,7 +94,7 @@ class RequestRouter:
         self.scheduler = scheduler
         self.topics = topics
         self.cluster = view
-        self.changes = log_starts
+        self.log_starts = log_starts
         self.participants = participants
         self.read_barrier = read_barrier
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
@@ -399,8 +399,3 @@ class RequestRouter:
             for part in data.partition_data:
                 if 0 <= part.index < count:
                     yield partitions[part.index], part.records
-
-
-if TYPE_CHECKING:
-    # The handler table is untyped, so mypy checks here that the router has what the handlers declare.
-    _CONTEXTS: tuple[type[DataContext], type[MonitoredContext]] = RequestRouter, RequestRouter

@@ -45,25 +45,23 @@ _SEALOG_CLUSTER: Final = ApiKey.SEALOG_CLUSTER  # looking up an enum member is s
 
 T = TypeVar("T")
 Handler = Callable[[Any, Call, Any], None]
+"""Takes a context of `broker.api.context`, the call, and the decoded request. It answers once, now or later."""
 
 
-class GuardedNode(Protocol):
+class RequestTarget(Protocol):
+    """The node behind a session. Each handler receives this object as its first argument."""
+
+    scheduler: Scheduler
+    access: AccessControl
+    handlers: dict[int, Handler]
+    permissions: Mapping[int, Rule]
+    """These two are by API key, from the API table."""
+
     @property
     def config(self) -> BrokerConfig: ...
 
     @property
-    def scheduler(self) -> Scheduler: ...
-
-    @property
     def topics(self) -> TopicSource: ...
-
-    @property
-    def access(self) -> AccessControl: ...
-
-    @property
-    def permissions(self) -> Mapping[int, Rule]:
-        """The rule of each API key, from the API table."""
-        ...
 
 
 class Gate:
@@ -73,7 +71,7 @@ class Gate:
         from_peer: The connection brings requests that another node has forwarded.
     """
 
-    def __init__(self, node: GuardedNode, *, from_peer: bool) -> None:
+    def __init__(self, node: RequestTarget, *, from_peer: bool) -> None:
         self._node = node
         self._access = node.access
         self._from_peer = from_peer

@@ -11,12 +11,13 @@ import ssl
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
 from broker.net.connection_limits import ConnectionLimits
+from broker.net.gate import RequestTarget
 from broker.net.large_reading import LargeReading
 from broker.net.large_requests import LargeRequests
 from broker.net.listener import ListenerSecurity
@@ -26,9 +27,6 @@ from broker.net.workers import Workers
 from broker.security.caller import ANONYMOUS, Caller, normalize_host
 from storage.io.clock import Timer
 from wire.framing import FrameError, total_bytes
-
-if TYPE_CHECKING:
-    from broker.net.session import RequestTarget
 
 log = logging.getLogger("sealog")
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict, deque
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypeVar
 from uuid import UUID
 
 from typing_extensions import Buffer
@@ -23,7 +23,7 @@ from typing_extensions import Buffer
 from broker.monitoring.requests import ApiStats
 from broker.net import forwarded
 from broker.net.call import Call, Steps
-from broker.net.gate import Gate, GuardedNode
+from broker.net.gate import Gate, RequestTarget
 from broker.net.pacing import BUDGET_US, Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
 from broker.security.authenticator import Authenticator
@@ -61,15 +61,6 @@ class Transport(Protocol):
     def set_reading(self, reading: bool) -> None: ...
 
 
-class RequestTarget(GuardedNode, Protocol):
-    """The node behind a session. Each handler receives this object as its first argument."""
-
-    @property
-    def handlers(self) -> Mapping[int, Callable[[Any, Call, Any], None]]:
-        """The handler of each API key that this node serves."""
-        ...
-
-
 class Session:
     """The requests in progress on one connection. The socket calls `received`, `written` and `lost`.
 
@@ -96,7 +87,7 @@ class Session:
         self._request_stats = defaultdict(ApiStats) if request_stats is None else request_stats
         limits = node.config.limits
         self._node = node
-        self._handlers: Mapping[int, Callable[[Any, Call, Any], None]] = node.handlers
+        self._handlers = node.handlers
         self._transport = transport
         self._peer = peer
         self.caller = caller or Caller(ANONYMOUS, peer)

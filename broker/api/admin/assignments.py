@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from broker.api.context import NodeContext
+from broker.controller.controller import Controller
 from broker.metadata.assignment import Assignment, check_assignment
 
 
-def check(node: NodeContext, assignment: Assignment, factor: int, existing_ranges: int = 0) -> None:
+def check(node: Controller, assignment: Assignment, factor: int, existing_ranges: int = 0) -> None:
     """Check that new partitions can be placed as a client asks.
 
     Args:

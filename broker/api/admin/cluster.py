@@ -95,7 +95,7 @@ def _shown_ranges(node: Controller, call: Call) -> Sequence[RangeStatus]:
     ranges = node.cluster.ranges()
     if not call.visibility.is_restricted:
         return ranges
-    return [replace(one, name=shown_range(one.name, call.visibility, node.topics)) for one in ranges]
+    return [replace(one, name=shown_range(one.name, call.visibility, node)) for one in ranges]
 
 
 def _plan(node: Controller, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]) -> tuple[str, ...]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from broker.api.context import MonitoredContext, NodeContext
+from broker.api.context import NodeContext
 from broker.net.call import Call
 from broker.replicas.topics import ReplicatedTopic
 from txn.participant.partition import Partition
@@ -12,7 +12,7 @@ from wire.errors import ErrorCode
 from wire.request_types import DescribeLogDirsRequest
 
 
-def handle(node: MonitoredContext, call: Call, request: DescribeLogDirsRequest) -> None:
+def handle(node: NodeContext, call: Call, request: DescribeLogDirsRequest) -> None:
     """Serve DescribeLogDirs.
 
     A size counts only the partition's entries, without preallocated space or indexes.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import NodeContext
 from broker.api.data.metadata import leadership
 from broker.api.operations import TOPIC, allowed
 from broker.config import topic_names
+from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode
@@ -18,7 +18,7 @@ MAX_PARTITIONS = 2_000
 
 
 @stepwise
-def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsRequest) -> Steps[None]:
+def handle(node: Controller, call: Call, request: DescribeTopicPartitionsRequest) -> Steps[None]:
     cursor = request.cursor
     start = (cursor.topic_name, cursor.partition_index) if cursor is not None else ("", 0)
     named = {topic.name for topic in request.topics}
@@ -52,7 +52,7 @@ def handle(node: NodeContext, call: Call, request: DescribeTopicPartitionsReques
     call.answer(topics=found, next_cursor=next_cursor)
 
 
-def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, partitions: Any) -> Any:
+def _topic(node: Controller, call: Call, topic: ReplicatedTopic, partitions: Any) -> Any:
     down = node.cluster.down_nodes()
     return {
         "error_code": ErrorCode.none,

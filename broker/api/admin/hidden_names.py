@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from broker.api.context import TopicLookup
+from broker.api.context import NodeOrController
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.cluster_view import METADATA
 from broker.monitoring.problems import Kind
@@ -42,27 +42,27 @@ _ABOUT_RANGES: Final = frozenset(
 """Their subject begins with the name of the range."""
 
 
-def shown_range(name: str, visibility: Visibility, topics: TopicLookup) -> str:
+def shown_range(name: str, visibility: Visibility, node: NodeOrController) -> str:
     """Return a range's name, with a hidden topic replaced by its id, which is the same on every node."""
     topic_name, _, partitions = name.partition(" ")
     is_internal = name == METADATA or name.startswith(f"{METADATA} on node ") or topic_name == SHARDS_TOPIC
     if is_internal or visibility.topic(topic_name):
         return name
-    topic = topics.get(topic_name)
+    topic = node.topics.get(topic_name)
     return f"{HIDDEN}{topic.id.hex if topic is not None else ''} {partitions}"
 
 
-def shown_status(status: NodeStatus, visibility: Visibility, topics: TopicLookup) -> NodeStatus:
+def shown_status(status: NodeStatus, visibility: Visibility, node: NodeOrController) -> NodeStatus:
     """Return the status with its ranges and problems renamed."""
     if not visibility.is_restricted:
         return status
-    sees_all_topics = all(visibility.topic(topic.name) for topic in topics)
+    sees_all_topics = all(visibility.topic(topic.name) for topic in node.topics)
 
     def shown_problem(problem: Problem) -> Problem:
         if problem.kind in _ABOUT_NODES:
             return problem
         if problem.kind in _ABOUT_RANGES:
-            subject = shown_range(problem.subject, visibility, topics)
+            subject = shown_range(problem.subject, visibility, node)
         elif problem.kind == Kind.TRANSACTION_STUCK.label:
             subject = problem.subject if visibility.transactional_id(problem.subject) else HIDDEN
         else:  # Free text, which may name any topic.
@@ -75,7 +75,7 @@ def shown_status(status: NodeStatus, visibility: Visibility, topics: TopicLookup
 
     return replace(
         status,
-        ranges=tuple(replace(one, name=shown_range(one.name, visibility, topics)) for one in status.ranges),
+        ranges=tuple(replace(one, name=shown_range(one.name, visibility, node)) for one in status.ranges),
         problems=tuple(map(shown_problem, status.problems)),
     )
 

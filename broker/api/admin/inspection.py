@@ -7,7 +7,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from broker.api.admin.hidden_names import shown_status, shown_transactions
-from broker.api.context import MonitoredContext
+from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.data.remote_search import search_remote_log
 from broker.health.probe import nodes_on_listener
@@ -19,11 +19,11 @@ MAX_ABORTED_RANGES = 10_000
 
 
 @stepwise
-def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: inspection.Request) -> Steps[None]:
     response: inspection.Response | KafkaError
     match request:
         case inspection.DescribeNode():
-            status = shown_status(node.monitor.describe_node(), call.visibility, node.topics)
+            status = shown_status(node.monitor.describe_node(), call.visibility, node)
             nodes = nodes_on_listener(status.nodes, node.cluster, call.caller.listener)
             response = inspection.Response(node=replace(status, nodes=nodes))
         case inspection.DescribeTransactions() if (
@@ -46,7 +46,7 @@ def handle(node: MonitoredContext, call: Call, request: inspection.Request) -> S
 
 
 def _describe_partition(
-    node: MonitoredContext, request: inspection.DescribePartition
+    node: NodeContext, request: inspection.DescribePartition
 ) -> Steps[inspection.PartitionState]:
     partition = node.topics.partition(node.topics.get(request.topic), request.partition)
     if not node.cluster.leads(partition) or not node.cluster.has_committed_in_term(partition):

@@ -8,7 +8,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up
 from broker.api.waits import Countdown
 from broker.net.call import Call, Steps, stepwise
@@ -24,7 +24,7 @@ _MOVE_COST_US = 300
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: DeleteRecordsRequest) -> Steps[None]:
     by_topic: dict[str, dict[int, Any]] = {}
     for wanted in request.topics:
         by_topic.setdefault(wanted.name, {}).update((one.partition_index, one) for one in wanted.partitions)
@@ -67,13 +67,13 @@ def handle(node: DataContext, call: Call, request: DeleteRecordsRequest) -> Step
         elif node.topics.get(name) is not topic:  # deleted while this request was paused
             report(name, topic, codes, KafkaError(ErrorCode.unknown_topic_or_partition))
         else:
-            node.changes.move_log_starts(topic, offsets, partial(report, name, topic, codes))
+            node.log_starts.move_log_starts(topic, offsets, partial(report, name, topic, codes))
             yield _MOVE_COST_US
         yield 0
     pending.arrive()
 
 
-def _offset(node: DataContext, topic: ReplicatedTopic | None, wanted: DeleteRecordsPartition) -> int:
+def _offset(node: NodeContext, topic: ReplicatedTopic | None, wanted: DeleteRecordsPartition) -> int:
     partition = node.topics.partition(topic, wanted.partition_index)
     assert topic is not None
     view = node.cluster

@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch_partition import PartitionReader
@@ -49,7 +49,7 @@ _NOT_READ = FetchPartitionResult(-1)
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: FetchRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: FetchRequest) -> Steps[None]:
     session, epoch = None, FINAL_EPOCH
     if call.version >= FIRST_WITH_SESSION and (request.session_epoch != FINAL_EPOCH or request.session_id):
         try:
@@ -93,7 +93,7 @@ class _Fetch:
     )
 
     def __init__(
-        self, node: DataContext, call: Call, request: FetchRequest, session: FetchSession | None, epoch: int
+        self, node: NodeContext, call: Call, request: FetchRequest, session: FetchSession | None, epoch: int
     ) -> None:
         self._session = session
         self._epoch = epoch

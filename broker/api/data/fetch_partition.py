@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.metadata.cluster_view import NO_NODE
@@ -73,7 +73,7 @@ class PartitionReader:
     )
 
     def __init__(
-        self, node: DataContext, call: Call, request: FetchRequest, session: FetchSession | None
+        self, node: NodeContext, call: Call, request: FetchRequest, session: FetchSession | None
     ) -> None:
         self._node = node
         self._call = call

@@ -10,7 +10,7 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch_partition import check_leader_epoch
@@ -37,7 +37,7 @@ _READ_COST_US = 1_000
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: ListOffsetsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[None]:
     committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
     by_topic: dict[str, list[Any]] = {}
     for topic in request.topics:
@@ -65,7 +65,7 @@ def handle(node: DataContext, call: Call, request: ListOffsetsRequest) -> Steps[
 
 
 def _await_current(
-    node: DataContext, by_topic: dict[str, list[Any]], *, committed: bool
+    node: NodeContext, by_topic: dict[str, list[Any]], *, committed: bool
 ) -> Steps[CurrentOffsets]:
     """Wait until no offset that the request needs is lower than one that was reported before."""
     stable: list[Partition] = []
@@ -85,7 +85,7 @@ def _await_current(
 
 
 def _look_up(
-    node: DataContext,
+    node: NodeContext,
     call: Call,
     name: str,
     wanted: ListOffsetsPartition,
@@ -134,7 +134,7 @@ def _look_up(
     }
 
 
-def _leader_partition(node: DataContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
+def _leader_partition(node: NodeContext, call: Call, name: str, wanted: ListOffsetsPartition) -> Partition:
     """Return the partition if this node may report its offsets. Raises KafkaError."""
     partition = node.topics.partition(node.topics.get(name), wanted.partition_index)
     if not node.cluster.leads(partition):
@@ -152,7 +152,7 @@ def _not_available(call: Call) -> KafkaError:
     return KafkaError(ErrorCode.offset_not_available if is_known else ErrorCode.leader_not_available)
 
 
-def _tiered_offset(node: DataContext, partition: Partition, kind: int) -> int:
+def _tiered_offset(node: NodeContext, partition: Partition, kind: int) -> int:
     """Return the last uploaded offset (KIP-1005) or the next one to upload (KIP-1023), or -1 if there is none."""
     topic = node.topics.get(partition.topic)
     if topic is None or not topic.rules.tiered:
@@ -165,7 +165,7 @@ def _tiered_offset(node: DataContext, partition: Partition, kind: int) -> int:
 
 
 def _search_remote(
-    node: DataContext, partition: Partition, timestamp: int | None, local: TimedOffset
+    node: NodeContext, partition: Partition, timestamp: int | None, local: TimedOffset
 ) -> Steps[TimedOffset]:
     """Improve on the result of `_search` with the offsets that are only in the remote log."""
     index, start, end = partition.index, partition.earliest_offset, partition.log_start_offset

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import NodeContext
+from broker.api.context import NodeOrController
 from broker.api.operations import CLUSTER, TOPIC, allowed
 from broker.api.waits import Countdown
 from broker.config import topic_names
@@ -34,7 +34,7 @@ def handle(node: Controller, call: Call, request: MetadataRequest) -> None:
 
 @stepwise
 def describe(
-    node: NodeContext, call: Call, request: MetadataRequest, creator: ControllerTopics | None = None
+    node: NodeOrController, call: Call, request: MetadataRequest, creator: ControllerTopics | None = None
 ) -> Steps[None]:
     """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
     wanted = request.topics
@@ -90,7 +90,9 @@ def _named(one: MetadataRequestTopic) -> tuple[UUID | None, str | None]:
     return (topic_id, None) if topic_id is not None else (None, one.name)
 
 
-def leadership(node: NodeContext, call: Call, partition: Partition, down: Collection[int]) -> dict[str, Any]:
+def leadership(
+    node: NodeOrController, call: Call, partition: Partition, down: Collection[int]
+) -> dict[str, Any]:
     """Return a partition's fields for Metadata and DescribeTopicPartitions. `down` are the unreachable nodes."""
     call.meter.spent_us += _LEADERSHIP_COST_US
     known = node.cluster.leadership(partition)
@@ -105,7 +107,7 @@ def leadership(node: NodeContext, call: Call, partition: Partition, down: Collec
     }
 
 
-def _topic(node: NodeContext, call: Call, topic: ReplicatedTopic, asked: bool) -> Any:
+def _topic(node: NodeOrController, call: Call, topic: ReplicatedTopic, asked: bool) -> Any:
     down = node.cluster.down_nodes()
     return {
         "error_code": ErrorCode.none,
@@ -122,7 +124,7 @@ def _absent(call: Call, name: str | None, topic_id: Any, code: ErrorCode) -> Any
     return {"error_code": code, "name": name, "topic_id": topic_id, "partitions": ()}
 
 
-def _answer(node: NodeContext, call: Call, topics: Iterable[Any], asked: bool) -> None:
+def _answer(node: NodeOrController, call: Call, topics: Iterable[Any], asked: bool) -> None:
     view = node.cluster
     call.answer(
         brokers=[

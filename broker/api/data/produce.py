@@ -11,7 +11,7 @@ from typing import Any
 
 from typing_extensions import Buffer
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data import leader_hints, retried_batches
 from broker.api.data.produce_response import ProduceState, finish
 from broker.net.call import Call, Steps, stepwise
@@ -52,7 +52,7 @@ _Validated = tuple[BatchHeader, Buffer] | KafkaError
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ProduceRequest) -> Steps[None]:
     state = ProduceState(call, request.transactional_id, request.acks, node.scheduler.now_ms(), node.cluster)
     has_valid_acks = state.acks in (-1, 0, 1)
     by_id = call.version >= TOPIC_ID_VERSION
@@ -86,7 +86,7 @@ def handle(node: DataContext, call: Call, request: ProduceRequest) -> Steps[None
     finish(node, state)
 
 
-def _pause(node: DataContext, state: ProduceState, cost_us: int = 0) -> Steps[None]:
+def _pause(node: NodeContext, state: ProduceState, cost_us: int = 0) -> Steps[None]:
     _pausing(state)
     yield cost_us
     _resumed(node, state)
@@ -109,7 +109,7 @@ def _pausing(state: ProduceState) -> None:
     state.paused_at.update((log, log.appended_lsn) for log in state.durable_at)
 
 
-def _resumed(node: DataContext, state: ProduceState) -> None:
+def _resumed(node: NodeContext, state: ProduceState) -> None:
     """Drop cached state after a pause."""
     state.view = node.cluster
     state.now_ms = node.scheduler.now_ms()
@@ -117,7 +117,7 @@ def _resumed(node: DataContext, state: ProduceState) -> None:
 
 # fault point: produce.append
 def _append(
-    node: DataContext,
+    node: NodeContext,
     state: ProduceState,
     topic: ReplicatedTopic | None,
     key: Any,
@@ -266,7 +266,7 @@ def _not_joined(
 
 
 def _forgive_gap(
-    node: DataContext,
+    node: NodeContext,
     state: ProduceState,
     partition: Partition,
     transaction: Writer,

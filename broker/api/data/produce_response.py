@@ -7,7 +7,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data import leader_hints
 from broker.metadata.cluster_view import NO_NODE, ReplicaWait, on_listener
 from broker.net.call import Call
@@ -55,7 +55,7 @@ class ProduceState(Struct, eq=False):
             self.redirected.append(result)
 
 
-def finish(node: DataContext, state: ProduceState) -> None:
+def finish(node: NodeContext, state: ProduceState) -> None:
     """Respond as `acks` requires. Every batch has been appended or rejected."""
     acks = state.acks
     if acks == 0:
@@ -67,7 +67,7 @@ def finish(node: DataContext, state: ProduceState) -> None:
 
 
 # fault point: produce.wait
-def _wait(node: DataContext, state: ProduceState, acks: int) -> None:
+def _wait(node: NodeContext, state: ProduceState, acks: int) -> None:
     state.waiting = 1
     for log, lsn in state.paused_at:
         if log.was_rolled_back(lsn):

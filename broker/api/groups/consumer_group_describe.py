@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.operations import GROUP, allowed
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import ConsumerMemberDescription
@@ -17,7 +17,7 @@ _CLASSIC, _CONSUMER = 0, 1
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: ConsumerGroupDescribeRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ConsumerGroupDescribeRequest) -> Steps[None]:
     asked = request.include_authorized_operations
     shards = yield from node.shards.enter_each(call, request.group_ids)
     call.answer(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.waits import Countdown
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
@@ -18,7 +18,7 @@ _DELETE_COST_US = 1_000
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: DeleteGroupsRequest) -> Steps[None]:
     results: dict[str, ErrorCode] = {}
     pending = Countdown(
         lambda: call.answer(

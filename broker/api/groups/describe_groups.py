@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.operations import GROUP, allowed
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import CLASSIC_TYPE, GroupState, group_views
@@ -16,7 +16,7 @@ NOT_FOUND_VERSION = 6
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: DescribeGroupsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: DescribeGroupsRequest) -> Steps[None]:
     asked = getattr(request, "include_authorized_operations", False)
     shards = yield from node.shards.enter_each(call, request.groups)
     call.answer(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.groups.group_views import all_groups
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
@@ -10,7 +10,7 @@ from wire.request_types import ListGroupsRequest
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: ListGroupsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ListGroupsRequest) -> Steps[None]:
     """List the groups of this node's shards."""
     shards = yield from node.shards.enter_all(call)
     if shards is None:

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.waits import result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
@@ -27,7 +27,7 @@ _Seen = set[tuple[str, str | UUID | None, int]]
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: OffsetFetchRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: OffsetFetchRequest) -> Steps[None]:
     stable = getattr(request, "require_stable", False)
     is_batched = call.version >= BATCHED_VERSION
     group_ids = (group.group_id for group in request.groups) if is_batched else [request.group_id]

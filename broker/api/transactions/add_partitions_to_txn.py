@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.transactions.txn_errors import code_for
 from broker.api.waits import Countdown, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
@@ -23,7 +23,7 @@ BATCHED_VERSION = 4
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: AddPartitionsToTxnRequest) -> Steps[None]:
     if call.version < BATCHED_VERSION:
 
         def reply(codes: dict[tuple[str, int], ErrorCode]) -> None:
@@ -63,7 +63,7 @@ def handle(node: ShardsContext, call: Call, request: AddPartitionsToTxnRequest) 
 
 
 def _add(
-    context: ShardsContext,
+    context: NodeContext,
     call: Call,
     name: str,
     producer_id: int,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.transactions.transaction_states import state_name
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
@@ -15,7 +15,7 @@ _NO_TIME = -1
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: DescribeTransactionsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: DescribeTransactionsRequest) -> Steps[None]:
     shards = yield from node.shards.enter_each(call, request.transactional_ids)
     call.answer(
         transaction_states=once_each(request.transactional_ids, lambda name: _state(shards[name], call, name))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from broker.api.context import ShardsContext
+from broker.api.context import NodeContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
 from broker.groups.patterns import compile_pattern
 from broker.net.call import Call, Steps, stepwise
@@ -13,7 +13,7 @@ _NO_DURATION = -1
 
 
 @stepwise
-def handle(node: ShardsContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: ListTransactionsRequest) -> Steps[None]:
     """List the transactional ids of this node's shards.
 
     The duration filter matches only ids that have a running transaction.

@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 from typing import NamedTuple
 
-from broker.api.context import DataContext
+from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.waits import Countdown
 from broker.net.call import Call, Steps, stepwise
@@ -28,7 +28,7 @@ class _Open(NamedTuple):
 
 
 @stepwise
-def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> Steps[None]:
+def handle(node: NodeContext, call: Call, request: WriteTxnMarkersRequest) -> Steps[None]:
     codes: dict[tuple[int, str, int], ErrorCode] = {}
     view = node.cluster
     pending = Countdown(lambda: _answer(call, request, codes))
@@ -71,7 +71,7 @@ def handle(node: DataContext, call: Call, request: WriteTxnMarkersRequest) -> St
 
 
 def _still_open(
-    node: DataContext, at: tuple[int, str, int], marker: WriteTxnMarkersWritableTxnMarker
+    node: NodeContext, at: tuple[int, str, int], marker: WriteTxnMarkersWritableTxnMarker
 ) -> _Open | None:
     try:
         return _open_transaction(node.topics.partition(node.topics.get(at[1]), at[2]), marker)

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final, Protocol
 
-from broker.api.context import NodeContext
+from broker.api.context import NodeOrController
 from broker.api.waits import Countdown
 from broker.config import group_settings, topic_names, topic_settings
 from broker.config.value_types import ConfigType
@@ -134,7 +134,7 @@ def find_resource(node: Controller, kind: int, name: str) -> Resource:
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def find_topic(node: NodeContext, name: str) -> ReplicatedTopic:
+def find_topic(node: NodeOrController, name: str) -> ReplicatedTopic:
     """Return a topic. Raises KafkaError: INVALID_TOPIC_EXCEPTION or UNKNOWN_TOPIC_OR_PARTITION."""
     topic_names.check_legal(name)
     topic = node.topics.get(name)

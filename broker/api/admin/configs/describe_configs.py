@@ -12,7 +12,7 @@ from broker.api.admin.configs.config_resources import (
     check_group_id,
     find_topic,
 )
-from broker.api.context import NodeContext
+from broker.api.context import NodeOrController
 from broker.config import group_settings, topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
@@ -21,7 +21,7 @@ from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DescribeConfigsRequest, DescribeConfigsResource
 
 
-def handle(node: NodeContext, call: Call, request: DescribeConfigsRequest) -> None:
+def handle(node: NodeOrController, call: Call, request: DescribeConfigsRequest) -> None:
     results = once_each(
         request.resources,
         lambda resource: _resource(node, call, request, resource),
@@ -31,7 +31,7 @@ def handle(node: NodeContext, call: Call, request: DescribeConfigsRequest) -> No
 
 
 def _resource(
-    node: NodeContext, call: Call, request: DescribeConfigsRequest, resource: DescribeConfigsResource
+    node: NodeOrController, call: Call, request: DescribeConfigsRequest, resource: DescribeConfigsResource
 ) -> Any:
     named = {"resource_type": resource.resource_type, "resource_name": resource.resource_name}
     try:
@@ -51,7 +51,7 @@ _Chain = tuple[tuple[Source, str, str], ...]
 """The synonyms of a setting as (source, name, value), in order of precedence."""
 
 
-def _entries(node: NodeContext, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:
+def _entries(node: NodeOrController, kind: int, name: str) -> Iterator[tuple[Entry, _Chain]]:
     if kind == TOPIC_RESOURCE:
         yield from topic_entries(node, find_topic(node, name).config)
     elif kind == BROKER_RESOURCE:
@@ -65,7 +65,7 @@ def _entries(node: NodeContext, kind: int, name: str) -> Iterator[tuple[Entry, _
         raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
-def _group_entries(node: NodeContext, own: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
+def _group_entries(node: NodeOrController, own: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
     for name, setting in group_settings.SETTINGS.items():
         default = node.settings.entry(f"group.{name}")
         chain = [(Source.GROUP, name, own[name])] if name in own else []
@@ -74,7 +74,7 @@ def _group_entries(node: NodeContext, own: Mapping[str, str]) -> Iterator[tuple[
         yield Entry(name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 
 
-def topic_entries(node: NodeContext, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
+def topic_entries(node: NodeOrController, overrides: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
     """Yield every setting of a topic with its synonyms. `overrides` is what the topic sets itself."""
     for name, setting in topic_settings.SETTINGS.items():
         if not setting.internal or name in overrides:
@@ -82,7 +82,7 @@ def topic_entries(node: NodeContext, overrides: Mapping[str, str]) -> Iterator[t
 
 
 def _topic_entry(
-    node: NodeContext, setting: Setting[object], overrides: Mapping[str, str]
+    node: NodeOrController, setting: Setting[object], overrides: Mapping[str, str]
 ) -> tuple[Entry, _Chain]:
     chain: list[tuple[Source, str, str]] = []
     if setting.name in overrides:

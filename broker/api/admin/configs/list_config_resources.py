@@ -9,7 +9,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE, GROUP_RESOURCE, TOPIC_RESOURCE
-from broker.api.context import NodeContext
+from broker.controller.controller import Controller
 from broker.net.call import Call
 from wire.errors import ErrorCode
 from wire.request_types import ListConfigResourcesRequest
@@ -18,7 +18,7 @@ _BROKER_LOGGER, _CLIENT_METRICS = 8, 16
 _TYPES: Final = frozenset({TOPIC_RESOURCE, BROKER_RESOURCE, _BROKER_LOGGER, _CLIENT_METRICS, GROUP_RESOURCE})
 
 
-def handle(node: NodeContext, call: Call, request: ListConfigResourcesRequest) -> None:
+def handle(node: Controller, call: Call, request: ListConfigResourcesRequest) -> None:
     """Serve ListConfigResources.
 
     An empty list of types means all. An unknown type gets UNSUPPORTED_VERSION, as in Kafka.
