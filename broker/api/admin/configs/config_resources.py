@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, NoReturn
 
 from broker.api.context import NodeOrController
 from broker.api.waits import Countdown
@@ -31,83 +31,40 @@ _ALTER_COST_US: Final = 500
 Done = Callable[[KafkaError | None], None]
 
 
-class Resource(Protocol):
+class Resource(NamedTuple):
     """A topic, broker or consumer group whose settings can be changed."""
 
-    def stored(self) -> dict[str, str]:
-        """Return its explicit settings, including changes that are not yet durable."""
-        ...
-
-    def list_default(self, name: str) -> str:
-        """Return the default of a list setting. Raises KafkaError(INVALID_CONFIG) if it is not a list."""
-        ...
-
-    def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        """Validate and return a complete set of settings. Raises KafkaError."""
-        ...
-
-    def replace(self, values: dict[str, str], done: Done) -> None:
-        """Replace all settings with validated `values`. Calls `done` when they are durable."""
-        ...
+    stored: dict[str, str]
+    """Its explicit settings, including changes that are not yet durable."""
+    list_default: Callable[[str], str]
+    """Returns the default of a list setting. Raises KafkaError(INVALID_CONFIG) if it is not a list."""
+    check: Callable[[Mapping[str, str | None]], dict[str, str]]
+    """Validates and returns a complete set of settings. Raises KafkaError."""
+    replace: Callable[[dict[str, str], Done], None]
+    """Replaces all settings with validated ones, and calls back when they are durable."""
 
 
-class _TopicResource:
-    def __init__(self, node: Controller, topic: ReplicatedTopic) -> None:
-        self._node = node
-        self._topic = topic
+def _topic_resource(node: Controller, topic: ReplicatedTopic) -> Resource:
+    stored = node.topics.stored_config(topic)
 
-    def stored(self) -> dict[str, str]:
-        return self._node.topics.stored_config(self._topic)
-
-    def list_default(self, name: str) -> str:
+    def list_default(name: str) -> str:
         setting = topic_settings.find(name)
-        if setting.type.config_type is not ConfigType.LIST:
-            raise KafkaError(ErrorCode.invalid_config, f"{name} is not a list of values")
-        return setting.default_text(self._node.config)
+        return (
+            setting.default_text(node.config)
+            if setting.type.config_type is ConfigType.LIST
+            else _no_list(name)
+        )
 
-    def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
+    def check(values: Mapping[str, str | None]) -> dict[str, str]:
         checked = topic_settings.validate(values)
-        topic_settings.check_tiering(checked, self._node.config, self.stored())
+        topic_settings.check_tiering(checked, node.config, stored)
         return checked
 
-    def replace(self, values: dict[str, str], done: Done) -> None:
-        self._node.topics.configure(self._topic, values, done)
+    return Resource(stored, list_default, check, partial(node.topics.configure, topic))
 
 
-class _BrokerResource:
-    def __init__(self, node: Controller, name: str) -> None:
-        self._node = node
-        self._level, self._record = node.settings_of(name)
-
-    def stored(self) -> dict[str, str]:
-        return self._node.stored_settings(self._record)
-
-    def list_default(self, name: str) -> str:
-        return self._node.settings.list_default(name)
-
-    def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        return self._node.settings.check(self._level, values)
-
-    def replace(self, values: dict[str, str], done: Done) -> None:
-        self._node.configure(self._level, self._record, values, done)
-
-
-class _GroupResource:
-    def __init__(self, node: Controller, group_id: str) -> None:
-        self._node = node
-        self._group_id = group_id
-
-    def stored(self) -> dict[str, str]:
-        return self._node.stored_settings(keys.group_config(self._group_id))
-
-    def list_default(self, name: str) -> str:
-        raise KafkaError(ErrorCode.invalid_config, f"{name[:100]} is not a list of values")
-
-    def check(self, values: Mapping[str, str | None]) -> dict[str, str]:
-        return group_settings.validate(values, self._node.config)
-
-    def replace(self, values: dict[str, str], done: Done) -> None:
-        self._node.configure_group(self._group_id, values, done)
+def _no_list(name: str) -> NoReturn:
+    raise KafkaError(ErrorCode.invalid_config, f"{name[:100]} is not a list of values")
 
 
 def check_group_id(name: str) -> str:
@@ -126,11 +83,22 @@ def find_resource(node: Controller, kind: int, name: str) -> Resource:
     if kind == TOPIC_RESOURCE:
         if not name:
             raise KafkaError(ErrorCode.invalid_request, "a topic resource needs a name")
-        return _TopicResource(node, find_topic(node, name))
+        return _topic_resource(node, find_topic(node, name))
     if kind == BROKER_RESOURCE:
-        return _BrokerResource(node, name)
+        level, key = node.settings_of(name)
+        return Resource(
+            node.stored_settings(key),
+            node.settings.list_default,
+            partial(node.settings.check, level),
+            partial(node.configure, level, key),
+        )
     if kind == GROUP_RESOURCE:
-        return _GroupResource(node, check_group_id(name))
+        return Resource(
+            node.stored_settings(keys.group_config(check_group_id(name))),
+            _no_list,
+            lambda values: group_settings.validate(values, node.config),
+            partial(node.configure_group, name),
+        )
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 

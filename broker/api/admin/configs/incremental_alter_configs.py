@@ -19,7 +19,7 @@ def handle(node: Controller, call: Call, request: IncrementalAlterConfigsRequest
 def _changed(
     resource: Resource, wanted: IncrementalAlterConfigsAlterConfigsResource
 ) -> dict[str, str | None]:
-    values: dict[str, str | None] = dict(resource.stored())
+    values: dict[str, str | None] = dict(resource.stored)
     for config in wanted.configs:
         name, value, operation = config.name, config.value, config.config_operation
         if operation not in (_SET, _DELETE, _APPEND, _SUBTRACT):
