@@ -15,7 +15,7 @@ from broker.api.context import NodeContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch_partition import PartitionReader
-from broker.metadata.cluster_view import NO_NODE, on_listener
+from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps, stepwise
 from broker.net.fetch_session import FetchSession, WantedTopic
 from broker.net.fetch_session_cache import FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION
@@ -104,7 +104,7 @@ class _Fetch:
         self._wait_ms = to_ms(request.max_wait)
         self._min_bytes = request.min_bytes
         limits = node.config.limits
-        allowed = min(getattr(request, "max_bytes", 1 << 31), limits.fetch_bytes)
+        allowed = min(request.max_bytes, limits.fetch_bytes)
         self._max_bytes = min(allowed, max(limits.fetch_answer_bytes, request.min_bytes))
         self._view = node.cluster
         self._reader = PartitionReader(node, call, request, session)
@@ -351,11 +351,7 @@ class _Fetch:
             if one.leader_id != NO_NODE:
                 hinted.append(one)
             yield 1
-        endpoints = (
-            leader_hints.endpoints(on_listener(self._view.brokers(), call.caller.listener), hinted)
-            if hinted
-            else ()
-        )
+        endpoints = leader_hints.endpoints(self._view, call.caller.listener, hinted) if hinted else ()
         encode = partial(
             encode_fetch_response,
             call.version,

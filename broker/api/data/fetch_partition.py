@@ -79,7 +79,7 @@ class PartitionReader:
         self._call = call
         self._session = session
         self._view = node.cluster
-        self.is_read_committed = getattr(request, "isolation_level", 0) == _READ_COMMITTED
+        self.is_read_committed = request.isolation_level == _READ_COMMITTED
         self.rack: str = getattr(request, "rack_id", "")
         self.current: CurrentOffsets | None = None
         self.beyond_end: list[Partition] = []
@@ -114,7 +114,7 @@ class PartitionReader:
                 self.is_unsure = True
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             high_watermark, stable = partition.high_watermark, partition.last_stable_offset
-            replica = self._replica_for(partition, one.fetch_offset)
+            replica = self._replica_for(partition, one.fetch_offset, leads=leads) if self.rack else NO_NODE
             if one.fetch_offset > partition.end_offset:
                 self.beyond_end.append(partition)
                 raise KafkaError(ErrorCode.offset_out_of_range)
@@ -206,22 +206,22 @@ class PartitionReader:
         self.has_remote_records |= found is not None and found.size_bytes > 0
         return found or Slice([], 0)
 
-    def _replica_for(self, partition: Partition, fetch_offset: int) -> int:
-        """Return the preferred read replica (KIP-392), or NO_NODE if this node serves the fetch.
+    def _replica_for(self, partition: Partition, fetch_offset: int, *, leads: bool) -> int:
+        """Return the preferred read replica for the client's rack (KIP-392), or NO_NODE if this node serves the fetch.
 
         Raises:
-            KafkaError: This node is a follower, and the client named no rack or the offset is not available here.
+            KafkaError: This node has no replica, or is a follower that lacks the offset.
         """
         view = self._view
-        if view.leads(partition):
-            if not self.rack or not partition.earliest_offset <= fetch_offset <= partition.high_watermark:
+        if leads:
+            if not partition.earliest_offset <= fetch_offset <= partition.high_watermark:
                 return NO_NODE
             near = {one.id for one in view.brokers() if one.rack == self.rack}
             if view.node_id in near:
                 return NO_NODE
             # An in-sync follower is at most one heartbeat behind the leader's offsets.
             return min(near.intersection(view.leadership(partition).in_sync), default=NO_NODE)
-        if not self.rack or view.node_id not in view.leadership(partition).replicas:
+        if view.node_id not in view.leadership(partition).replicas:
             raise KafkaError(ErrorCode.not_leader_or_follower)
         if fetch_offset > partition.end_offset:
             # The offset may be valid at the leader, and this error sends the client back there.

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import Protocol
 
-from broker.metadata.cluster_view import NO_NODE, Broker
+from broker.metadata.cluster_view import NO_NODE, on_listener
 from broker.replicas.view import RangesView
 from txn.participant.partition import Partition
+from wire.codec.fetch_codec import FetchPartitionResult
+from wire.codec.produce_codec import ProducePartitionResult
 from wire.errors import ErrorCode
 from wire.packing import NodeEndpoint
 
@@ -16,11 +17,7 @@ OF_FETCH = frozenset({ErrorCode.not_leader_or_follower, ErrorCode.fenced_leader_
 """The errors that come with a hint, as in Kafka."""
 
 
-class Hinted(Protocol):
-    """A partition's result in a Produce or Fetch answer."""
-
-    leader_id: int
-    leader_epoch: int
+Hinted = ProducePartitionResult | FetchPartitionResult
 
 
 def name_leader(
@@ -40,10 +37,8 @@ def name_leader(
         result.leader_id, result.leader_epoch = known.leader, known.epoch
 
 
-def endpoints(brokers: Iterable[Broker], results: Iterable[Hinted]) -> Sequence[NodeEndpoint]:
+def endpoints(view: RangesView, listener: str, results: Iterable[Hinted]) -> Sequence[NodeEndpoint]:
     """Return the endpoint of each leader that the results name, sorted by node id."""
-    named = {result.leader_id for result in results} - {NO_NODE}
-    if not named:
-        return ()
-    known = sorted((broker for broker in brokers if broker.id in named), key=lambda broker: broker.id)
-    return tuple(NodeEndpoint(broker.id, broker.host, broker.port, broker.rack) for broker in known)
+    named = {result.leader_id for result in results}
+    known = sorted(on_listener(view.brokers(), listener), key=lambda broker: broker.id)
+    return [NodeEndpoint(one.id, one.host, one.port, one.rack) for one in known if one.id in named]

@@ -75,7 +75,7 @@ def handle(node: NodeContext, call: Call, request: ProduceRequest) -> Steps[None
             if result is None:
                 assert topic is not None
                 validated = yield from _validate_in_worker(state, topic, part)
-                _resumed(node, state)
+                state.now_ms = node.scheduler.now_ms()
                 topic = find_topic(key)
                 result = _append(node, state, topic, key, part, validated)
                 assert result is not None
@@ -83,13 +83,13 @@ def handle(node: NodeContext, call: Call, request: ProduceRequest) -> Steps[None
         state.entities += 1 + len(results)
         if not results:
             yield from _pause(node, state, PARTITION_COST_US)
-    finish(node, state)
+    finish(state)
 
 
 def _pause(node: NodeContext, state: ProduceState, cost_us: int = 0) -> Steps[None]:
     _pausing(state)
     yield cost_us
-    _resumed(node, state)
+    state.now_ms = node.scheduler.now_ms()
 
 
 def _validate_in_worker(
@@ -107,12 +107,6 @@ def _validate_in_worker(
 def _pausing(state: ProduceState) -> None:
     """Note what was appended so far. Raft may roll it back before the request starts to wait for it."""
     state.paused_at.update((log, log.appended_lsn) for log in state.durable_at)
-
-
-def _resumed(node: NodeContext, state: ProduceState) -> None:
-    """Drop cached state after a pause."""
-    state.view = node.cluster
-    state.now_ms = node.scheduler.now_ms()
 
 
 # fault point: produce.append

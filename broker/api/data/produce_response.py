@@ -7,9 +7,8 @@ from functools import partial
 
 from msgspec import Struct
 
-from broker.api.context import NodeContext
 from broker.api.data import leader_hints
-from broker.metadata.cluster_view import NO_NODE, ReplicaWait, on_listener
+from broker.metadata.cluster_view import NO_NODE, ReplicaWait
 from broker.net.call import Call
 from broker.replicas.view import RangesView
 from storage.log.replicated.replica import RangeReplica
@@ -55,19 +54,13 @@ class ProduceState(Struct, eq=False):
             self.redirected.append(result)
 
 
-def finish(node: NodeContext, state: ProduceState) -> None:
+# fault point: produce.wait
+def finish(state: ProduceState) -> None:
     """Respond as `acks` requires. Every batch has been appended or rejected."""
     acks = state.acks
     if acks == 0:
-        for log in state.durable_at:
-            log.request_flush()
         _answer_acks_0(state)
         return
-    _wait(node, state, acks)
-
-
-# fault point: produce.wait
-def _wait(node: NodeContext, state: ProduceState, acks: int) -> None:
     state.waiting = 1
     for log, lsn in state.paused_at:
         if log.was_rolled_back(lsn):
@@ -109,8 +102,8 @@ def _arrived(state: ProduceState, log: RangeReplica | None, error: Exception | N
             call.first_sequences.pop(key, None)
     encode = partial(encode_produce_response, call.version, call.correlation_id, state.results)
     if state.redirected:
-        brokers = on_listener(state.view.brokers(), call.caller.listener)
-        encode = partial(encode, node_endpoints=leader_hints.endpoints(brokers, state.redirected))
+        endpoints = leader_hints.endpoints(state.view, call.caller.listener, state.redirected)
+        encode = partial(encode, node_endpoints=endpoints)
     call.answer_encoded(encode, state.entities + MAX_RECORD_ERRORS - state.record_errors_left)
 
 
@@ -129,6 +122,8 @@ def _mark_failed(state: ProduceState) -> None:
 
 def _answer_acks_0(state: ProduceState) -> None:
     """There is no response. As in Kafka, an error closes the connection, so that the producer notices."""
+    for log in state.durable_at:
+        log.request_flush()
     for topic_result in state.results:
         for one in topic_result.partitions:
             if one.error is not ErrorCode.none:

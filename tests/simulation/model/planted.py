@@ -47,9 +47,9 @@ def counts_every_vote_as_yes():
 def acknowledges_writes_from_memory():
     wait = fault_point("produce.wait").function
 
-    def mutant(node, state, acks):
+    def mutant(state):
         state.transactional.clear()
-        wait(node, state, acks)
+        wait(state)
 
     return patch.object(*fault_point("produce.wait"), mutant)
 

@@ -310,7 +310,7 @@ class RangeLeader(Leader):
         validated = _header(request.producer, sequence), value
         result = fault_point("produce.append").function(self._node, state, _TOPIC, "", part, validated)
         call.code = ErrorCode(result.error)
-        produce_response.finish(self._node, state)
+        produce_response.finish(state)
 
     def _read(self, envelope: Envelope, partition: Partition, _: None) -> None:
         def settled(in_doubt: Collection[TxnKey], _: bool) -> None:
