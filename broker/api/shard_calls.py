@@ -11,17 +11,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from broker.api.waits import pause
 from broker.coordinator.manager import LOAD_WAIT_MS, ShardManager
 from broker.coordinator.shard import CoordinatorShard
-from broker.net.call import Call, Steps
+from broker.net.call import Call, OpenCalls, Steps
 from storage.io.clock import Scheduler
 from wire.errors import ErrorCode
-
-PRUNE_CALLS: Final = 16
-"""A shard's answered calls are forgotten when it has this many, or twice as many as were left last time."""
 
 Refuse = Callable[[Call, Any, ErrorCode], None]
 
@@ -46,8 +43,7 @@ class ShardCalls:
     def __init__(self, scheduler: Scheduler, manager: ShardManager) -> None:
         self.manager = manager
         self._scheduler = scheduler
-        self._calls: defaultdict[int, dict[Call, None]] = defaultdict(dict)
-        self._prune_at: defaultdict[int, int] = defaultdict(lambda: PRUNE_CALLS)
+        self._calls: defaultdict[int, OpenCalls] = defaultdict(OpenCalls)
         manager.on_ended = self._disconnect
 
     def route(
@@ -65,7 +61,7 @@ class ShardCalls:
             call.confirm_before_answer(manager.begin_confirmation(number))
             handler(shard, call, request)
             if not call.answered:
-                self._remember(call, number)
+                self._calls[number].add(call)
 
         def handle_later(call: Call, request: Any, number: int) -> Steps[None]:
             found = yield from self.enter(call, number)
@@ -93,7 +89,7 @@ class ShardCalls:
             yield pause(self._scheduler)
         if call not in self._calls[number]:
             call.confirm_before_answer(self.manager.begin_confirmation(number))
-            self._remember(call, number)
+            self._calls[number].add(call)
         return found
 
     def enter_each(self, call: Call, keys: Iterable[str]) -> Steps[dict[str, CoordinatorShard | ErrorCode]]:
@@ -128,18 +124,9 @@ class ShardCalls:
         shards = list(manager)
         for shard in shards:
             call.confirm_before_answer(manager.begin_confirmation(shard.number))
-            self._remember(call, shard.number)
+            self._calls[shard.number].add(call)
         return shards
-
-    def _remember(self, call: Call, number: int) -> None:
-        calls = self._calls[number]
-        if len(calls) >= self._prune_at[number]:
-            calls = self._calls[number] = {one: None for one in calls if not (one.answered or one.abandoned)}
-            self._prune_at[number] = max(PRUNE_CALLS, 2 * len(calls))
-        calls[call] = None
 
     def _disconnect(self, numbers: range) -> None:
         for number in numbers:
-            for call in self._calls.pop(number, ()):
-                if not call.answered and not call.abandoned:
-                    call.disconnect(f"this node no longer leads coordinator shard {number}")
+            self._calls[number].disconnect(f"this node no longer leads coordinator shard {number}")

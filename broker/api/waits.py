@@ -49,6 +49,16 @@ def result_of(start: Callable[[Callable[[T], None]], None]) -> Steps[T]:
     return results.pop()
 
 
+def wait_if(start: Callable[[Step], bool]) -> Steps[bool]:
+    """Call `start`, which returns whether it will call back, and wait for that if so. Returns its result."""
+
+    def begin(done: Callable[[bool], None]) -> None:
+        if not start(partial(done, True)):
+            done(False)
+
+    return result_of(begin)
+
+
 def catch_up_on_topics(node: CoordinatorShard, topics: Iterable[tuple[Any, int]]) -> Steps[None]:
     """Catch up with the metadata if any (topic name or id, partition) is unknown here, because it may be new.
 

@@ -27,6 +27,7 @@ from broker.api.forwarding import Relay, forward
 from broker.api.shard_calls import ShardCalls, ShardKey
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
 from broker.api.transactions import init_producer_id
+from broker.api.waits import pause, wait_if
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
@@ -34,7 +35,7 @@ from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
 from broker.health.monitor import Monitor
 from broker.metadata.cluster_view import NO_NODE
-from broker.net.call import Call, Steps
+from broker.net.call import Call, OpenCalls, Steps, stepwise
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.gate import Handler
 from broker.net.read_ahead import Budget
@@ -103,9 +104,8 @@ class RequestRouter:
         self._relay = relay
         self.has_caught_up = False
         self._cluster_id = cluster_id
-        self._most_asked = 1000
-        self._asked: list[Call] = []
-        """The calls given to the local controller. Answered ones are removed lazily."""
+        self._asked = OpenCalls()
+        """The calls given to the local controller."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
             ApiKey.PRODUCE: self._produce,
             ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
@@ -143,10 +143,7 @@ class RequestRouter:
         """Route to this local controller, or forward if None. Disconnects the calls that wait for the previous one."""
         self.controller = controller
         self._begin_confirmation = begin_confirmation
-        asked, self._asked = self._asked, []
-        for call in asked:
-            if not call.answered and not call.abandoned:
-                call.disconnect("another node leads the metadata now")
+        self._asked.disconnect("another node leads the metadata now")
 
     def _at_the_leader(self, handler: Handler) -> Handler:
         """Run `handler` on the controller. Other nodes forward the request."""
@@ -166,15 +163,9 @@ class RequestRouter:
                 call.confirm_before_answer(self._begin_confirmation())
             handler(controller, call, request)
             if not call.answered:
-                self._remember(call)
+                self._asked.add(call)
 
         return handle
-
-    def _remember(self, call: Call) -> None:
-        if len(self._asked) >= self._most_asked:
-            self._asked = [one for one in self._asked if not (one.answered or one.abandoned)]
-            self._most_asked = max(1000, 2 * len(self._asked))
-        self._asked.append(call)
 
     def _after_barrier(self, handler: Handler) -> Handler:
         """For ListOffsets and DeleteRecords: a deposed leader would take its old high watermark for the current one.
@@ -191,32 +182,23 @@ class RequestRouter:
                 if 0 <= one.partition_index < len(topic.partitions)
             )
 
-        def handle(node: Any, call: Call, request: Any) -> None:
-            confirm(self.scheduler.monotonic_ms() + MAX_HELD_MS, node, call, request)
-
-        def is_held(deadline_ms: int, request: Any) -> bool:
-            return (
-                bool(self.topics.changing)
-                and self.scheduler.monotonic_ms() <= deadline_ms
-                and any(map(self.cluster.awaits_successor, partitions(request)))
-            )
-
-        def confirm(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
-            run = partial(confirmed, deadline_ms, node, call, request)
-            if self.cluster.confirm_leadership(partitions(request), partial(call.release, run)):
-                call.hold()
-            else:
-                run()
-
-        def confirmed(deadline_ms: int, node: Any, call: Call, request: Any) -> None:
-            if is_held(deadline_ms, request):
-                call.hold()
-                again = partial(confirm, deadline_ms, node, call, request)
-                self.scheduler.call_later(RECHECK_MS, call.release, again)
-            else:
-                handler(node, call, request)
+        @stepwise
+        def handle(node: Any, call: Call, request: Any) -> Steps[None]:
+            deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
+            while True:
+                yield from wait_if(partial(self.cluster.confirm_leadership, partitions(request)))
+                if not self._may_hold(deadline_ms) or not any(
+                    map(self.cluster.awaits_successor, partitions(request))
+                ):
+                    break
+                yield pause(self.scheduler, RECHECK_MS)
+            handler(node, call, request)
 
         return handle
+
+    def _may_hold(self, deadline_ms: int) -> bool:
+        """Return whether any split or merge is in progress, and a request may still wait for it."""
+        return bool(self.topics.changing) and self.scheduler.monotonic_ms() <= deadline_ms
 
     # Catching up after a start.
 
@@ -228,22 +210,14 @@ class RequestRouter:
     def _when_caught_up(self, handler: Handler) -> Handler:
         """Delay a request until this node has caught up. It might otherwise report an existing topic as unknown."""
 
-        def handle(node: Any, call: Call, request: Any) -> None:
-            call.hold()
+        @stepwise
+        def handle(node: Any, call: Call, request: Any) -> Steps[None]:
             deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
-            run = partial(handler, node, call, request)
-            self._release_after(lambda: not self.has_caught_up, deadline_ms, call, run)
+            while not self.has_caught_up and self.scheduler.monotonic_ms() <= deadline_ms:
+                yield pause(self.scheduler, RECHECK_MS)
+            handler(node, call, request)
 
         return handle
-
-    def _release_after(
-        self, is_blocked: Callable[[], bool], deadline_ms: int, call: Call, then: Callable[[], None]
-    ) -> None:
-        """Release a held call and run `then`, as soon as `is_blocked` is false or the deadline has passed."""
-        if self.scheduler.monotonic_ms() <= deadline_ms and is_blocked():
-            self.scheduler.call_later(RECHECK_MS, self._release_after, is_blocked, deadline_ms, call, then)
-        else:
-            call.release(then)
 
     # Requests whose route depends on their content or on this node's state.
 
@@ -298,33 +272,32 @@ class RequestRouter:
         return wanted.name is not None and self.topics.get(wanted.name) is not None
 
     def _produce(self, node: Any, call: Call, request: Any) -> None:
-        if self._is_held(call, request):
-            call.hold()
-            self.scheduler.call_later(AGAIN_MS, call.release, lambda: self._produce(node, call, request))
-            return
-        self._start_write(call, request, self.scheduler.monotonic_ms() + MAX_HELD_MS)
-
-    # The steps are methods, because closures that refer to each other would keep the records alive until the next
-    # garbage collection.
-
-    def _start_write(self, call: Call, request: Any, deadline_ms: int) -> None:
-        if not self.topics.changing:
-            self._admit(call, request, deadline_ms)
-            return
-        admit = partial(self._admit, call, request, deadline_ms)
-        self._when_ready(call, request, deadline_ms, admit, otherwise=admit)
-
-    def _admit(self, call: Call, request: Any, deadline_ms: int) -> None:
-        if request.transactional_id is None:
-            self._write(call, request)
+        if request.transactional_id is None and not self.topics.changing and not self.cluster.is_any_held():
+            HANDLERS[ApiKey.PRODUCE](self, call, request)
         else:
-            call.run(self._join(call, request, deadline_ms))
+            call.run(self._write_when_ready(call, request))
 
-    def _write(self, call: Call, request: Any) -> None:
+    def _write_when_ready(self, call: Call, request: Any) -> Steps[None]:
+        """Wait for leadership transfers, splits and merges, and join the transaction where this is its first write.
+
+        After the deadline the write goes ahead, and the client gets NOT_LEADER_OR_FOLLOWER and retries.
+        """
+        while self._is_held(call, request):
+            yield pause(self.scheduler)
+        deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
+        while True:
+            if self._may_hold(deadline_ms) and self._is_handed_over(call, request):
+                yield pause(self.scheduler, RECHECK_MS)
+            elif (
+                request.transactional_id is None
+                or (yield from self._join(call, request))
+                or self.scheduler.monotonic_ms() > deadline_ms
+            ):
+                break
         HANDLERS[ApiKey.PRODUCE](self, call, request)
 
-    def _join(self, call: Call, request: Any, deadline_ms: int) -> Steps[None]:
-        """Join the request's transaction at the ranges that it has not written to yet, then write."""
+    def _join(self, call: Call, request: Any) -> Steps[bool]:
+        """Join the request's transaction at the ranges that it has not written to yet. Returns False to try again."""
         unjoined: Unjoined = defaultdict(list)
         batches = self._batches(call, request)
         while len(some := list(islice(batches, CHECKED_PER_STEP))) == CHECKED_PER_STEP:
@@ -333,53 +306,17 @@ class RequestRouter:
         self.participants.find_unjoined(some, unjoined)
         refused = call.refused_producers = {}
         if not unjoined:
-            self._write(call, request)
-            return
-        joined = partial(call.release, partial(self._joined, call, request, deadline_ms, unjoined))
+            return True
         implicit = call.version >= IMPLICIT_ADD_VERSION
-        if self.participants.join(request.transactional_id, unjoined, refused, joined, implicit=implicit):
-            call.hold()
-        elif self.scheduler.monotonic_ms() > deadline_ms:
-            self._write(call, request)
-        else:
-            call.hold()
-            again = partial(self._start_write, call, request, deadline_ms)
-            self.scheduler.call_later(RECHECK_MS, call.release, again)
-
-    def _joined(self, call: Call, request: Any, deadline_ms: int, unjoined: Unjoined) -> None:
-        if not self.topics.changing and not call.refused_producers:
-            self._write(call, request)
-            return
+        join = partial(self.participants.join, request.transactional_id, unjoined, refused, implicit=implicit)
+        if not (yield from wait_if(join)):
+            yield pause(self.scheduler, RECHECK_MS)
+            return False
+        if not self.topics.changing and not refused:
+            return True
         # A range may have been split or merged while the coordinator was asked.
         has_successor = any(partitions[0].log is not log for (log, _), partitions in unjoined.items())
-        if has_successor and self.scheduler.monotonic_ms() <= deadline_ms:
-            self._start_write(call, request, deadline_ms)
-            return
-        again = partial(self._admit, call, request, deadline_ms)
-        self._when_ready(call, request, deadline_ms, again, otherwise=partial(self._write, call, request))
-
-    def _when_ready(
-        self,
-        call: Call,
-        request: Any,
-        deadline_ms: int,
-        again: Callable[[], None],
-        *,
-        otherwise: Callable[[], None],
-    ) -> None:
-        """Call `otherwise` now, unless a split or merge blocks the write. In that case call `again` when it is over.
-
-        After the deadline the write goes ahead, and the client gets NOT_LEADER_OR_FOLLOWER and retries.
-        """
-        if (
-            not self.topics.changing
-            or self.scheduler.monotonic_ms() > deadline_ms
-            or not self._is_handed_over(call, request)
-        ):
-            otherwise()
-        else:
-            call.hold()
-            self._release_after(partial(self._is_handed_over, call, request), deadline_ms, call, again)
+        return not has_successor and not (self.topics.changing and self._is_handed_over(call, request))
 
     def _is_handed_over(self, call: Call, request: Any) -> bool:
         return any(self.cluster.is_held_for_split_or_merge(one) for one, _ in self._batches(call, request))

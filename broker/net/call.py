@@ -51,6 +51,8 @@ ENTITY_COST_US: Final = 12
 INLINE_RESPONSE_ENTITIES: Final = 1_000
 """A response with more nested messages than this is encoded in a worker thread."""
 
+PRUNE_CALLS: Final = 16
+"""`OpenCalls` forgets its answered calls when it has this many, or twice as many as were left last time."""
 _NESTING: Final = frozenset({dict, list, GeneratorType})
 
 
@@ -224,6 +226,29 @@ class Call(Struct, eq=False):
         assert not self.answered, f"second response to a request of API {self.api_key}"
         self.answered = True
         self._deliver(self, None)
+
+
+class OpenCalls:
+    """The calls that wait for one leader, whose connections must be closed if it is deposed (C2)."""
+
+    def __init__(self) -> None:
+        self._calls: dict[Call, None] = {}
+        self._prune_at = 0
+
+    def __contains__(self, call: Call) -> bool:
+        return call in self._calls
+
+    def add(self, call: Call) -> None:
+        if len(self._calls) >= self._prune_at:
+            self._calls = {one: None for one in self._calls if not (one.answered or one.abandoned)}
+            self._prune_at = max(PRUNE_CALLS, 2 * len(self._calls))
+        self._calls[call] = None
+
+    def disconnect(self, reason: str) -> None:
+        calls, self._calls = self._calls, {}
+        for call in calls:
+            if not call.answered and not call.abandoned:
+                call.disconnect(reason)
 
 
 def _error_as_result(work: Callable[[], T]) -> T | KafkaError:
