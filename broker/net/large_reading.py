@@ -20,19 +20,15 @@ class LargeReading:
         """`call_later` takes its delay in milliseconds."""
         self._call_later = call_later
         self._waiting: deque[Callable[[], None]] = deque()
-        self._resting = False
 
     def wait(self, turn: Callable[[], None]) -> None:
         """Call `turn` after a pause, once all earlier waiters have had their turns."""
         self._waiting.append(turn)
-        if not self._resting:
-            self._resting = True
+        if len(self._waiting) == 1:
             self._call_later(REST_MS, self._next)
 
     def _next(self) -> None:
-        self._resting = False
         turn = self._waiting.popleft()
         if self._waiting:
-            self._resting = True
             self._call_later(REST_MS, self._next)
         turn()

@@ -318,12 +318,9 @@ class Session:
             self.close(f"{APIS[call.api_key].name} v{call.version}: {error}")
         except Exception:
             log.exception("a %s v%d request failed", APIS[call.api_key].name, call.version)
-            self._failed()
-
-    def _failed(self) -> None:
-        """Close only this connection after an internal error. The client may retry, and others are not affected."""
-        self._on_fault()
-        self.close("internal error")
+            # Only this connection is closed. The client may retry, and others are not affected.
+            self._on_fault()
+            self.close("internal error")
 
     def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
         if call.rewrites and buffers is not None and not self._closed:

@@ -70,18 +70,18 @@ def _look(frame: LargeFrame, most_bytes: MostBytes) -> _Steps:
         return
     read = _Fields(frame, header.size_bytes, flexible=header.api_version >= _FIRST_FLEXIBLE)
     by_id = header.api_version >= _FIRST_WITH_TOPIC_ID
-    size = yield from read.string_size()
+    size = yield from read.length(_INT16)
     read.position += size + _ACKS_AND_TIMEOUT
-    for _ in range((yield from read.count())):
-        size = _TOPIC_ID_BYTES if by_id else (yield from read.string_size())
+    for _ in range((yield from read.length())):
+        size = _TOPIC_ID_BYTES if by_id else (yield from read.length(_INT16))
         start = read.position
         read.position += size
         yield from read.wait_for(0)
         raw = bytes(frame.view[start : read.position])
         most = max(most_bytes(UUID(bytes=raw) if by_id else str(raw, "utf-8")), LEFT_OUT_FROM_BYTES)
-        for _ in range((yield from read.count())):
+        for _ in range((yield from read.length())):
             read.position += _INT32.size
-            size = yield from read.records_size()
+            size = yield from read.length()
             if size > most:
                 frame.leave_out(read.position + BATCH_HEADER_SIZE, read.position + size)
             read.position += size
@@ -108,23 +108,14 @@ class _Fields:
         while len(self._frame) < self.position + size:
             yield
 
-    def string_size(self) -> _Number:
+    def length(self, layout: struct.Struct = _INT32) -> _Number:
+        """Read the length of an array, of records or of a string. `layout` is for versions that are not flexible."""
         if self._flexible:
             return max(0, (yield from self._varint()) - 1)
-        yield from self.wait_for(_INT16.size)
-        (size,) = _INT16.unpack_from(self._frame.view, self.position)
-        self.position += _INT16.size
+        yield from self.wait_for(layout.size)
+        (size,) = layout.unpack_from(self._frame.view, self.position)
+        self.position += layout.size
         return max(0, int(size))
-
-    def count(self) -> _Number:
-        if self._flexible:
-            return max(0, (yield from self._varint()) - 1)
-        yield from self.wait_for(_INT32.size)
-        (size,) = _INT32.unpack_from(self._frame.view, self.position)
-        self.position += _INT32.size
-        return max(0, int(size))
-
-    records_size = count
 
     def tagged_fields(self) -> _Steps:
         if self._flexible:

@@ -113,12 +113,8 @@ def _value_writer(field: FieldSchema, flexible: bool) -> Write:
             return _bytes_writer(flexible, field.nullable)
         case "uuid":
             return _write_uuid
-        case "timedelta_i32":
-            return _write_short_duration
-        case "timedelta_i64":
-            return _write_long_duration
-        case "datetime_i64":
-            return _write_moment
+        case "timedelta_i32" | "timedelta_i64" | "datetime_i64":
+            return _time_writer(field.kafka_type)
         case other:
             raise TypeError(f"{field.name} is of unknown type {other}")
 
@@ -156,16 +152,10 @@ def _write_uuid(out: bytearray, value: UUID | None) -> None:
     out += _NO_UUID if value is None else value.bytes
 
 
-def _write_short_duration(out: bytearray, value: Any) -> None:
-    out += _INT32.pack(to_ms(value))
-
-
-def _write_long_duration(out: bytearray, value: Any) -> None:
-    out += _INT64.pack(to_ms(value))
-
-
-def _write_moment(out: bytearray, value: Any) -> None:
-    out += _INT64.pack(timestamp_ms(value))
+def _time_writer(kafka_type: str) -> Write:
+    pack = (_INT32 if kafka_type == "timedelta_i32" else _INT64).pack
+    in_ms: Callable[[Any], int] = timestamp_ms if kafka_type == "datetime_i64" else to_ms
+    return lambda out, value: out.extend(pack(in_ms(value)))
 
 
 def _nullable_entity_writer(write_entity: Write) -> Write:

@@ -152,7 +152,7 @@ def batch_crc(batch: Buffer) -> int:
 
 def check_crc(batch: Buffer, header: BatchHeader) -> None:
     """Raise KafkaError(CORRUPT_MESSAGE) if the CRC is wrong. `batch` must be exactly one batch."""
-    actual = crc32c(memoryview(batch)[CRC_START:])
+    actual = batch_crc(batch)
     if actual != header.crc:
         raise KafkaError(
             ErrorCode.corrupt_message, f"batch CRC is {actual:#010x}, its header says {header.crc:#010x}"
@@ -178,9 +178,7 @@ def validate_produced(
         KafkaError: CORRUPT_MESSAGE (truncated, wrong CRC), MESSAGE_TOO_LARGE, UNSUPPORTED_COMPRESSION_TYPE,
             UNSUPPORTED_FOR_MESSAGE_FORMAT (magic 0 or 1), or INVALID_RECORD for any other inconsistency.
     """
-    if records is None:
-        raise _invalid("no record batch")
-    view = memoryview(records)
+    view = memoryview(records or b"")
     size = len(view)
     if size == 0:
         raise _invalid("no record batch")
@@ -198,11 +196,7 @@ def validate_produced(
         )
     if before_crc is not None:
         before_crc(header)
-    actual_crc = crc32c(view[CRC_START:])
-    if actual_crc != header.crc:
-        raise KafkaError(
-            ErrorCode.corrupt_message, f"batch CRC is {actual_crc:#010x}, its header says {header.crc:#010x}"
-        )
+    check_crc(view, header)
     if header.base_offset != 0:
         raise _invalid(f"the base offset of a produced batch must be 0, not {header.base_offset}")
     if record_count <= 0 or record_count != header.last_offset_delta + 1:
@@ -252,35 +246,9 @@ def rewrite_batch(header: BatchHeader, records: Buffer, *, attributes: int, max_
     )
 
 
-def pack_batch(
-    records: Buffer,
-    *,
-    record_count: int,
-    base_offset: int = 0,
-    leader_epoch: int = -1,
-    attributes: int = 0,
-    last_offset_delta: int,
-    base_timestamp: int,
-    max_timestamp: int,
-    producer_id: int = NO_PRODUCER_ID,
-    producer_epoch: int = NO_PRODUCER_EPOCH,
-    base_sequence: int = NO_SEQUENCE,
-) -> bytes:
-    """One batch of already encoded (and compressed) records, with its CRC."""
-    head = pack_header(
-        records,
-        record_count=record_count,
-        base_offset=base_offset,
-        leader_epoch=leader_epoch,
-        attributes=attributes,
-        last_offset_delta=last_offset_delta,
-        base_timestamp=base_timestamp,
-        max_timestamp=max_timestamp,
-        producer_id=producer_id,
-        producer_epoch=producer_epoch,
-        base_sequence=base_sequence,
-    )
-    return b"".join((head, records))
+def pack_batch(records: Buffer, **header: int) -> bytes:
+    """One batch of already encoded (and compressed) records, with its CRC. `header` is as for `pack_header`."""
+    return b"".join((pack_header(records, **header), records))
 
 
 def pack_header(
