@@ -11,8 +11,8 @@ from typing import Any, Final
 from uuid import UUID
 
 from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.topic import TopicView
 from broker.net.call import Steps
+from broker.replicas.topics import ReplicatedTopic
 from txn.participant.partition import Partition
 from wire.apis import MAX_ITEMS
 from wire.codec.fetch_codec import FetchPartitionResult, FetchTopicResult
@@ -24,7 +24,7 @@ _MAX_EPOCH: Final = (1 << 31) - 1
 
 TopicKey = str | UUID | None
 """A topic's name or id, as in the request."""
-WantedTopic = tuple[TopicView | None, Any, list[FetchPartition]]
+WantedTopic = tuple[ReplicatedTopic | None, Any, list[FetchPartition]]
 """A topic, its `TopicKey`, and the entries of its partitions. A partition appears once."""
 
 
@@ -141,7 +141,7 @@ class FetchSession:
             yield 2
 
     def select(
-        self, find_topic: Callable[[Any], TopicView | None], scope: Hashable, now_ms: int
+        self, find_topic: Callable[[Any], ReplicatedTopic | None], scope: Hashable, now_ms: int
     ) -> Steps[tuple[list[WantedTopic], list[int]]]:
         """Watch the active partitions, and return them by topic with their read order, as `fetch._Fetch` keeps both.
 

@@ -10,10 +10,10 @@ from broker.api.context import NodeContext
 from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.metadata.cluster_view import NO_NODE
-from broker.metadata.topic import TopicView
 from broker.net.call import Call
 from broker.net.fetch_session import FetchSession
 from broker.net.read_ahead import Wanted
+from broker.replicas.topics import ReplicatedTopic
 from broker.replicas.transactions.read_barrier import prepared_transactions
 from txn.participant.partition import Partition, Slice
 from wire.codec.fetch_codec import (
@@ -87,7 +87,7 @@ class PartitionReader:
         self.sent: list[tuple[Partition, int]] = []
 
     def read(
-        self, topic: TopicView | None, one: FetchPartition, left: int, *, first: bool, cached_only: bool
+        self, topic: ReplicatedTopic | None, one: FetchPartition, left: int, *, first: bool, cached_only: bool
     ) -> PartitionRead:
         """Read one partition. An error becomes part of the result.
 

@@ -185,7 +185,7 @@ class Replica:
 
 
 class Node:
-    """Stands in for the `DataContext`, `RangeTopics`, `RangesView` and `Exchange` of a node with one range."""
+    """Stands in for the `NodeContext`, `RangeTopics`, `RangesView` and `Exchange` of a node with one range."""
 
     has_peers = True
 
