@@ -168,9 +168,15 @@ class ControllerTopics:
         assignment: Assignment,
         restored: Restored | None = None,
         wanted: int = 0,
+        existing_ranges: int = 0,
     ) -> Iterator[Put]:
         """Yield the records of the ranges that hold `count` new partitions. Raises KafkaError, StoreFailed."""
-        placed = assigned_ranges(first, assignment) if assignment else self._place(first, count, factor)
+        max_ranges = self._topics.config.limits.ranges_per_topic - existing_ranges
+        placed = (
+            assigned_ranges(first, assignment)
+            if assignment
+            else self._place(first, count, factor, max_ranges)
+        )
         now_ms = self._scheduler.now_ms()
         for (begin, end), replicas in placed:
             group = self.new_group()
@@ -183,10 +189,12 @@ class ControllerTopics:
             self._count_uncommitted(record, 1)
             yield Put(keys.replicated_range(group), record.value(), ABSENT)
 
-    def _place(self, first: int, count: int, factor: int) -> list[tuple[tuple[int, int], tuple[int, ...]]]:
+    def _place(
+        self, first: int, count: int, factor: int, max_ranges: int
+    ) -> list[tuple[tuple[int, int], tuple[int, ...]]]:
         """Choose one range for each node that could lead one, on the nodes that hold and lead the least."""
         nodes = self._nodes()
-        spans = split_evenly(first, count, len(nodes))
+        spans = split_evenly(first, count, min(len(nodes), max_ranges))
         self._forget_committed()
         usage = self._view.summaries.usage() + self._uncommitted_usage
         replicas = assign(nodes, usage, len(spans), self._view.replication_factor(factor))
@@ -218,6 +226,11 @@ class ControllerTopics:
                 found[group] = RangeRecord.of(stored.value)
                 groups += [child for child, _, _ in found[group].becomes]
         return dict(sorted(found.items()))
+
+    def range_count(self, topic: ReplicatedTopic) -> int:
+        """Return the number of the topic's ranges, including uncommitted ones and those of running splits."""
+        ranges = [one for one in self._stored_ranges(topic).values() if not one.retired]
+        return len({one.first for one in ranges} | {first for one in ranges for _, first, _ in one.becomes})
 
     def new_group(self) -> int:
         """Allocate the id of a new Raft group. Raises StoreFailed."""
@@ -275,8 +288,9 @@ class ControllerTopics:
             first = next(one for one in self._stored_ranges(topic).values() if not (one.first or one.retired))
             # There may be too few nodes for the full factor. Placement then adds the other replicas later.
             factor, wanted = min(first.factor, len(first.replicas)), 0 if assignment else first.factor
+            existing = self.range_count(topic)
             ranges = self._range_ops(
-                topic.name, topic.id, have, count - have, factor, assignment, wanted=wanted
+                topic.name, topic.id, have, count - have, factor, assignment, None, wanted, existing
             )
             return [
                 Put(keys.topic(topic.name), {**record.value, "partitions": count}, record.version),

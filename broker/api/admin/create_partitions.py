@@ -51,8 +51,15 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
 
 
 def _assignment(node: Controller, topic: ReplicatedTopic, wanted: CreatePartitionsTopic) -> Assignment:
-    """Return the replicas of each new partition, or nothing if the request leaves that open."""
+    """Return the replicas of each new partition, or nothing if the request leaves that open. Raises KafkaError."""
+    ranges, limit = node.topics.range_count(topic), node.config.limits.ranges_per_topic
     if wanted.assignments is None:
+        if ranges >= limit:
+            raise KafkaError(
+                ErrorCode.invalid_partitions,
+                f"new partitions need a new range, and topic {topic.name!r} has its limit of {limit} "
+                "(limits.ranges_per_topic): merge some with `sealog merge`",
+            )
         return ()
     added = wanted.count - len(topic.partitions)
     if len(wanted.assignments) != added:
@@ -62,5 +69,5 @@ def _assignment(node: Controller, topic: ReplicatedTopic, wanted: CreatePartitio
         )
     assignment = [tuple(one.broker_ids) for one in wanted.assignments]
     factor = len(node.cluster.leadership(topic.partitions[0]).replicas)
-    assignments.check(node, assignment, factor, topic.range_count)
+    assignments.check(node, assignment, factor, ranges)
     return assignment

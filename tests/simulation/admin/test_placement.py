@@ -55,6 +55,15 @@ def test_an_assignment_needs_a_live_majority_and_room_for_its_ranges() -> None:
     assert three.metadata("u").partitions[0].offline_replicas == (down,)
 
 
+def test_added_partitions_respect_the_limit_of_ranges() -> None:
+    three = Deployment(3, limits=Limits(ranges_per_topic=2))
+    three.create("t")
+    assert grow(three.client(), "t", 4) is ErrorCode.none
+    assert three.cluster.controller().topics.get("t").spans == ((0, 0), (1, 3))
+    for validate_only in (True, False):
+        assert grow(three.client(), "t", 5, validate_only=validate_only) is ErrorCode.invalid_partitions
+
+
 def test_assigned_ranges_are_not_rebalanced_and_return_to_their_preferred_leader(three: Deployment) -> None:
     preferred = (three.controller + 1) % 3
     order = [preferred, *(node for node in three.nodes if node != preferred)]
