@@ -64,6 +64,8 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """New producer ids per hour that one node gives to one authenticated principal."""
     transactional_ids: Positive = 1_000_000
     """Transactional ids that one node coordinates and that have not expired."""
+    sinks: Positive = 100_000
+    """Sinks that one node coordinates and that have not expired. A new sink then gets POLICY_VIOLATION."""
     producers_per_topic: Positive = 200_000
     """Producer states per range, one per producer and partition. The longest idle one is evicted."""
     ranges_per_topic: Positive = 256

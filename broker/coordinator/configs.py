@@ -20,6 +20,7 @@ def transaction_config(config: BrokerConfig) -> TxnConfig:
         max_open_transactions=limits.open_transactions,
         max_open_transactions_per_principal=limits.open_transactions_per_principal,
         max_transactional_ids=limits.transactional_ids,
+        max_sinks=limits.sinks,
     )
 
 

@@ -30,6 +30,9 @@ class ShardTotals:
     def multi_producer_transactions(self) -> int:
         return sum(len(shard.coordinator.multi_producer) for shard in self._shards())
 
+    def sinks(self) -> int:
+        return sum(shard.coordinator.multi_producer.sink_count() for shard in self._shards())
+
     def groups_outside(self, number: int) -> GroupUsage:
         others = [shard.groups.usage() for shard in self._shards() if shard.number != number]
         return GroupUsage(*map(sum, zip(*others, strict=True)))

@@ -21,6 +21,7 @@ class TxnConfig:
     max_open_transactions: int = 20_000
     max_open_transactions_per_principal: int = 5_000
     max_transactional_ids: int = 1_000_000
+    max_sinks: int = 100_000
     max_partitions_per_transaction: int = 20_000
     max_multi_producer_transactions: int = 10_000
     max_multi_producer_members: int = 100_000
@@ -37,6 +38,8 @@ class NodeTotals(Protocol):
     def open_transactions_of(self, owner: str) -> int: ...
 
     def multi_producer_transactions(self) -> int: ...
+
+    def sinks(self) -> int: ...
 
 
 class ProducerIdSource(Protocol):

@@ -61,6 +61,7 @@ class MultiProducerTransactions:
         self._ids = identities
         self._ending = ending
         self._max_groups = config.max_multi_producer_transactions
+        self._max_sinks = config.max_sinks
         self._max_members = config.max_multi_producer_members
         self._max_timeout_ms = config.max_multi_producer_timeout_ms
         self._totals = totals
@@ -86,6 +87,10 @@ class MultiProducerTransactions:
         return GroupOutcome(
             value["batch"], value["attempt"], value["members"], True, value.get("fingerprint", "")
         )
+
+    def sink_count(self) -> int:
+        """Return the number of sinks whose last committed batch is remembered."""
+        return self._store.count(keys.SINKS)
 
     def forget_member(self, transaction: Transaction) -> None:
         """Remove a member that was aborted individually: by its producer, by fencing or by its own timeout."""
@@ -199,6 +204,11 @@ class MultiProducerTransactions:
             raise KafkaError(
                 ErrorCode.policy_violation,
                 f"this broker has reached its limit of {self._max_groups} multi-producer transactions",
+            )
+        # Checked here and not at the commit, so that no batch is refused after its members have written.
+        if self.last_done(sink) is None and self._totals.sinks() >= self._max_sinks:
+            raise KafkaError(
+                ErrorCode.policy_violation, f"this broker has reached its limit of {self._max_sinks} sinks"
             )
         deadline_ms = self._scheduler.now_ms() + timeout_ms
         group = MultiProducerTransaction(sink, batch, attempt, generation, deadline_ms)

@@ -132,7 +132,7 @@ class Node(Constant):
     def transactional_ids(self, *_: str) -> int:
         return 0
 
-    open_transactions = open_transactions_of = multi_producer_transactions = transactional_ids
+    open_transactions = open_transactions_of = multi_producer_transactions = sinks = transactional_ids
 
 
 class ShardLeader(Leader):

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import pytest
 
+from broker.config.broker_config import Limits
 from tests.support.sim.internals import stored
 from tests.support.sim.producer import Producer, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World
 from txn import keys
 from txn.multi_producer import sink_expiry
 from txn.store import Put
+from wire.admin.multi_producer import Commit
+from wire.errors import ErrorCode
 
 EXPIRATION_MS = 100_000
 INTERVAL_MS = 10_000
 
 
-def make_world() -> World:
+def make_world(sinks: int = 1_000) -> World:
     return World(
+        limits=Limits(sinks=sinks),
         sink_expiration_ms=EXPIRATION_MS,
         transaction_remove_expired_transaction_cleanup_interval_ms=INTERVAL_MS,
     )
@@ -45,6 +49,18 @@ def test_idle_sink_expires(ending: str) -> None:
     assert read_all(world.client(), "t")[0] == [b"1", b"2"]
     _, member = world.writer("q", 0, b"anew", batch=1)
     assert world.commit(member, batch=1).error == 0
+
+
+def test_new_sinks_are_refused_at_the_limit_until_others_expire() -> None:
+    world = make_world(sinks=2)
+
+    def commit(sink: str, batch: int = 1) -> ErrorCode:
+        return world.ask(Commit(sink=sink, batch=batch, members=())).error_code
+
+    assert [commit("a"), commit("b"), commit("a", 2)] == [ErrorCode.none] * 3
+    assert commit("c") is ErrorCode.policy_violation
+    world.scheduler.advance(EXPIRATION_MS + 2 * INTERVAL_MS)
+    assert commit("c") is ErrorCode.none
 
 
 def test_sink_with_an_undecided_batch_does_not_expire() -> None:
