@@ -163,6 +163,7 @@ class Raft:
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
         self._arm_timeout()
+        self._take_committed_term()
         self._campaign_if_sole_voter()
 
     @property
@@ -355,9 +356,13 @@ class Raft:
         """
         self._advance_clock(now_ms)
         self.following.installed(known_members)
-        if self.log.last_term > self.term:
-            # The source has followed a later leader since, so the known leader may lack these entries.
-            self._become_follower(self.log.last_term, None)
+        self._take_committed_term()
+
+    def _take_committed_term(self) -> None:
+        """A snapshot may be of a later term than the hard state. An earlier leader may lack its entries."""
+        term = self.log.term_at(self.commit) or 0
+        if term > self.term:
+            self._become_follower(term, None)
 
     def snapshot_failed(self, now_ms: float) -> None:
         self._advance_clock(now_ms)

@@ -553,3 +553,15 @@ def test_demoted_voter_campaigns_until_its_demotion_is_committed():
     rig.acknowledge(3)
     assert only(rig.acknowledge(4), TimeoutNow)
     assert rig.wait(500) == []
+
+
+def test_restart_after_a_snapshot_of_a_later_term_takes_that_term():
+    """The power fails after the snapshot is installed and before its term is in the hard state."""
+    rig = Rig(terms=(1, 1), term=1)
+    snapshot(rig)
+    rig.disk.install(rig.restores[0])
+    rig.disk.base_term = 3
+    rig.restart()
+    rig.raft.step(AppendRequest(3, rig.node, 2, 2, 1, 2, entries(2, 2, 2, first=3)), rig.now)
+    assert not [one for one in rig.take() + rig.flush() if isinstance(one, AppendResponse)]
+    assert (rig.raft.term, rig.raft.leader) == (3, None)
