@@ -65,7 +65,7 @@ def _packed(slot: _Slot) -> bytes:
 
 
 class HardStateTable:
-    """The `HardStates` of a node. The constructor reads and flushes the file, and raises OSError or `Fatal`.
+    """The `HardStates` of a node. The constructor reads and rewrites the file, and raises OSError or `Fatal`.
 
     Attributes:
         is_new: The file did not exist.
