@@ -67,6 +67,7 @@ class Generations:
         """The process id in each peer's latest report."""
         self._number = self._generation = 0
         self._peers: dict[int, tuple[int, int]] = {}
+        """(process id, generation) of each peer, in the order of their latest reports."""
         self._peers_changed = self._is_flushing = False
         self._due_ms = scheduler.monotonic_ms() + INTERVAL_MS
         self._retry_ms = 0
@@ -92,7 +93,9 @@ class Generations:
     def _write(self, generation: int) -> int:
         """Write the slot that is not current, and return its number."""
         number = self._number + 1
-        body = msgpack.packb([number, generation, self._peers])
+        while len(body := msgpack.packb([number, generation, self._peers])) > _SLOT_BYTES - _HEAD.size:
+            # A slot holds about 250 peers. The one that has been silent longest has probably been removed.
+            del self._peers[next(iter(self._peers))]
         checked = len(body).to_bytes(4, "big") + body
         self._file.pwritev([crc32c(checked).to_bytes(4, "big") + checked], number % 2 * _SLOT_BYTES)
         return number
@@ -170,6 +173,8 @@ class Generations:
             raise
 
     def _record(self, peer: int, report: GenerationReport) -> None:
+        if peer in self._peers:
+            self._peers[peer] = self._peers.pop(peer)
         process_id, generation = self._peers.get(peer, (report.process_id, 0))
         is_same_process = process_id == report.process_id
         # A stale peer changes nothing here until it has marked its state as lost and raised `found`.
