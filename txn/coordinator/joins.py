@@ -59,7 +59,7 @@ class Joins:
             transaction = self._admit(join)
         except KafkaError as error:
             refusal = JoinRefused(join.scope.id, join.scope.term, join.number, error.code, error.message)
-            if self._store.takes():
+            if self._store.takes():  # Otherwise the barrier would wait, and each repeated Join would add one.
                 self._store.when_replicated(partial(_refuse, refusal, reply))
             return
         size = transaction.name_bytes + len(join.transactional_id)

@@ -22,7 +22,7 @@ from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic
-from txn.store import Delete, Options, OutcomeUnknown, Put, StoreFailed
+from txn.store import Delete, Options, OutcomeUnknown, Put, StoreFailed, TryAgain
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch
@@ -229,6 +229,29 @@ def test_a_shard_may_use_the_disk_reserve_and_waits_while_even_that_is_gone():
     world.disk.stop_failing()
     world.scheduler.advance(100)
     assert (results, store.takes()) == ([None], True)
+
+
+@pytest.mark.parametrize("v2", [False, True])
+def test_a_join_that_the_store_refuses_is_repeated_by_the_participant(v2):
+    world = SimNode()
+    create_topic(world.client(), "t", 1)
+    producer = Producer(world.client(), KEY, v2=v2)
+    assert producer.init() is ErrorCode.none
+    joins = world.coordinator_of(KEY)._joins
+    record, refusals = joins._record_accepted, [TryAgain(), TryAgain()]
+
+    def record_unless_refused():
+        if not refusals:
+            return record()
+        with patch.object(joins._store, "apply", side_effect=refusals.pop()):
+            return record()
+
+    with patch.object(joins, "_record_accepted", record_unless_refused):
+        assert producer.send("t", {0: [b"v"]}) == {0: ErrorCode.none}
+    assert not refusals
+    world.kill()
+    producer.client = world.client()
+    assert producer.end() is ErrorCode.none
 
 
 def test_a_load_that_takes_several_batches_continues_when_the_disk_has_space_again():
