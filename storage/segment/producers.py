@@ -117,8 +117,8 @@ class ProducerStates:
         retry.
 
         Args:
-            require_known_producer: Whether a producer without state must start at sequence 0 (transactions v2).
-                Otherwise any sequence is accepted, because the state may have expired.
+            require_known_producer: Whether a producer without state must start at sequence 0. Produce decides
+                whether to forgive that gap, because the state may have expired, and then appends without this.
 
         Raises:
             KafkaError: INVALID_PRODUCER_EPOCH for an old epoch, OUT_OF_ORDER_SEQUENCE_NUMBER (`SequenceGap` or
