@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 from click.testing import CliRunner, Result
 
-from broker.cli.admin import common
+from broker.cli import connect
 from broker.cli.main import main
 from broker.cli.offline.check import check_node
 from broker.config.broker_config import RemoteStorageConfig
@@ -68,7 +68,7 @@ class Site(Deployment):
         pass
 
     def sealog(self, *args: str, answer: str | None = None) -> Result:
-        with patch.object(common, "TcpTransport", lambda _: self):
+        with patch.object(connect, "TcpTransport", lambda _: self):
             result = CliRunner().invoke(main, args, input=answer, catch_exceptions=False)
         self.advance(500)
         return result
