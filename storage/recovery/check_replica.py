@@ -19,7 +19,7 @@ from storage.segment.layout import LogConfig, RangeIdentity
 
 
 class Judged(NamedTuple):
-    """The verdict on a directory. `left_over` maps each file that startup would remove to the reason."""
+    """The verdict on a directory. `left_over` maps each file that startup would remove or repair to the reason."""
 
     left_over: dict[str, str]
     damage: CorruptLog | None
@@ -71,6 +71,8 @@ def judge(disk: Disk, folder: str, header: HeaderBlock) -> Judged:
             left_over[path] = "another generation of this segment is current"
         elif parsed.segment_id in parts:
             left_over[path] = "compaction merged it into another file"
+        elif segments[-1].state == "FULL" and parsed.segment_id in scan.unreadable:
+            left_over[path] = "startup writes its header block again and keeps its entries"
         else:
             left_over[path] = "the log does not reach it"
     return Judged(left_over, None)

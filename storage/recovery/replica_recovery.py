@@ -270,14 +270,22 @@ class ReplicaRecovery(ChainScan):
         return roll.child_id
 
     def _recreate_child(self, segment: Segment, roll: Roll, record: Uncommitted) -> None:
-        """Recreate the missing child of a roll entry. That is safe unless the child is known to have been durable."""
+        """Recreate the child of a roll entry, or only its header block, unless it is known to have been durable.
+
+        A torn header block cannot be told from a damaged one, behind which there may be acknowledged entries. The
+        roll determines the block, so it is written again, and the entries are then scanned like any others.
+        """
         path = f"{self.directory}/{segment_name(roll.child_id)}"
         if self.durable_ends.get(roll.child_id, 0):
             raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
         if self.disk.exists(path):
-            self.disk.remove(path)
-        with closing(segment.create_child(roll, record.index, record.term, self.config)) as child:
-            child.file().flush()
+            self.unreadable.pop(roll.child_id, None)
+            with closing(self.disk.open(path)) as file:
+                file.pwritev((segment.child_header_block(roll, record.index, record.term),), 0)
+                file.flush()
+        else:
+            with closing(segment.create_child(roll, record.index, record.term, self.config)) as child:
+                child.file().flush()
         self.disk.flush_dir(self.directory)
 
 

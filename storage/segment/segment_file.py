@@ -199,6 +199,14 @@ class Segment:
             numbered,
         )
 
+    def child_header_block(self, roll: Roll, index: int, term: int) -> bytes:
+        """Return the header block that `create_child` writes."""
+        header, numbered = self.header, Numbered(index + 1, term, self.members_at_end)
+        span, parents = (header.first, header.last), (self.segment_id,)
+        return encode_header_block(
+            header.topic_id, roll.child_id, *span, term, roll.created_ms, parents, 0, numbered
+        )
+
     @classmethod
     def open(
         cls,

@@ -301,6 +301,26 @@ def test_missing_file_is_refused() -> None:
         owner.open()
 
 
+@pytest.mark.parametrize("flushes", [1, 3])
+def test_child_with_a_damaged_header_keeps_its_entries_while_its_parent_is_unsealed(flushes: int) -> None:
+    """The entries of the child's first flush have no watermark that would prove them durable."""
+    owner = quick_owner()
+    fill(owner)
+    owner.disk.fail("write", segment_name(1), error=errno.ENOSPC, times=100)
+    for _ in range(flushes):
+        owner.wait_durable(0, owner.append(0, b"flushed"))
+        owner.scheduler.advance(100)
+    parent, child = owner.log.segments
+    assert parent.state == "FULL"
+    ends = owner.log.end_offsets()
+    owner.power_cut(0, keep="none")
+    owner.disk.overwrite(child.path, 20, b"damage")
+    finding = check_directory(owner.disk)[-1]
+    owner.recover()
+    assert "keeps its entries" in finding.detail
+    assert owner.log.end_offsets() == ends
+
+
 def test_entries_whose_terms_go_back_are_refused() -> None:
     owner = make(3)
     owner.log.term = 0
