@@ -229,6 +229,12 @@ class ClusterNode:
             self._send_to_controller,
             lambda group: self.cleanup.changed(group),
         )
+        # After an unsafe recovery, the metadata may be older than the logs.
+        self.replica_manager.find_gap = lambda record, replica: (
+            self.log_starts.find_gap(record, replica)
+            if self.metadata.view.get(keys.RECOVERIES) is None
+            else None
+        )
         self.view: RangesView = RangesView(
             node_id,
             scheduler,

@@ -6,9 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.app.cluster_node import ClusterNode
-from broker.metadata.fatal import Fatal
 from raftish.tasks import sleep
-from txn import keys
 
 POLL_MS: Final = 1
 LAYOUT_WAIT_MS: Final = 2_000
@@ -35,12 +33,7 @@ def when_serving(node: ClusterNode, done: Callable[[], None]) -> None:
         inquiries = node.transactions.participants.settle_all()
         while any(one.in_doubt for one in inquiries) and scheduler.monotonic_ms() < deadline_ms:
             await sleep(scheduler, POLL_MS)
-        # After an unsafe recovery, the metadata may be older than the logs.
-        missing = node.log_starts.find_gap() if node.metadata.view.get(keys.RECOVERIES) is None else None
-        if missing is not None:
-            node.fatal(Fatal(missing))
-        else:
-            done()
+        done()
 
     node.tasks.spawn(wait())
 

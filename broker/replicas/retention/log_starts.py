@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 from uuid import UUID
 
+from broker.metadata.records import RangeRecord
 from broker.peers.ranges import AdvanceLogStarts
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.tiering import records as tiering
@@ -151,20 +152,19 @@ class LogStarts:
                     list(dropped),
                 )
 
-    def find_gap(self) -> str | None:
-        """Describe a replica whose oldest segments are gone although the log start has not passed them, if any."""
-        for group, record in self._topics.ranges.items():
-            replica = self._replica_of(group)
-            if replica is None or record.holds_shards:
-                continue
-            for index in range(record.first, record.last + 1):
-                wanted = self._starts.get(record.topic, {}).get(index, 0)
-                found = replica.partition(index).log_start_offset
-                if found > wanted:
-                    return (
-                        f"a segment is missing from {replica.directory}: offsets {wanted} to {found - 1} "
-                        f"of {record.topic}-{index} are in no file"
-                    )
+    def find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+        """Describe the replica's oldest records if they are gone although the log start has not passed them.
+
+        The applied metadata must be at least as new as the replica's files.
+        """
+        for index in () if record.holds_shards else range(record.first, record.last + 1):
+            wanted = self._starts.get(record.topic, {}).get(index, 0)
+            found = replica.partition(index).log_start_offset
+            if found > wanted:
+                return (
+                    f"a segment is missing from {replica.directory}: offsets {wanted} to {found - 1} "
+                    f"of {record.topic}-{index} are in no file"
+                )
         return None
 
     # Requests of partition leaders.

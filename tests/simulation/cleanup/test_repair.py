@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from broker.metadata.fatal import Fatal
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import (
     SimRanges,
@@ -81,6 +82,54 @@ def test_damage_found_at_startup_is_repaired_while_other_ranges_serve(text: byte
     world.write(0, (b"k", b"1"), name="other")
     assert world.read(0, name="other") == [(b"k", b"1")]
     assert_repaired(world, [*RECORDS, (b"k", b"meanwhile")])
+
+
+def restart_without(world: World, node: int, path: str) -> None:
+    world.cluster.cut_power(node)
+    if world.disk(node).exists(path):
+        world.disk(node).remove(path)
+    world.cluster.start(node)
+    world.advance(5_000)
+
+
+def test_a_replica_that_lacks_its_oldest_segment_is_repaired() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    restart_without(world, leader, world.paths(leader)[0])
+    assert_repaired(world, RECORDS)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_an_only_replica_that_lacks_its_oldest_segment_stays_offline(is_deleted: bool) -> None:
+    """The file may be absent only if its records are below the log start."""
+    world = World(3, repair_damaged_replicas=True)
+    assert world.create("t", assignment=[[1]]) is ErrorCode.none
+    world.advance(500)
+    for record in RECORDS[:2]:
+        world.write(0, record)
+        world.seal()
+    oldest = world.paths(1)[0]
+    if is_deleted:
+        world.delete_records(0, 1)
+    restart_without(world, 1, oldest)
+    hosted = replica_of(world, 1)
+    if is_deleted:
+        assert (hosted.damage, hosted.range.leads) == (None, True)
+    else:
+        assert "offsets 0 to 0 of t-0 are in no file" in hosted.damage
+        assert hosted.range is None
+
+
+def test_a_single_broker_that_lacks_its_oldest_segment_does_not_start() -> None:
+    world = World(1)
+    world.create_topic({})
+    for record in RECORDS[:2]:
+        world.write(0, record)
+        world.seal()
+    world.disk(0).remove(world.paths(0)[0])
+    world.disk(0).flush_dir(world.directories(0)[0])
+    with pytest.raises(Fatal, match="a segment is missing"):
+        world.restart()
 
 
 def test_a_leader_does_not_serve_a_damaged_batch_and_is_repaired() -> None:
