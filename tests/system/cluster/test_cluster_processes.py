@@ -8,6 +8,7 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.watermarks import watermarks
 from tests.system.crash.isolated import isolated
 
 WAIT_LIMIT_S = 60.0
@@ -55,7 +56,7 @@ def read(brokers, topic, count):
         ends = time.monotonic() + WAIT_LIMIT_S
         while len(values) < count and time.monotonic() < ends:
             values += [m.value().decode() for m in consumer.consume(count, 0.5) if m.error() is None]
-        low, high = consumer.get_watermark_offsets(TopicPartition(topic, 0), WAIT_LIMIT_S)
+        low, high = watermarks(consumer, TopicPartition(topic, 0))
         assert low == 0
         assert high >= len(values)
         return values

@@ -11,6 +11,7 @@ from broker.metadata.cluster_view import METADATA
 from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_operating import command, make_topic, status, until
 from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
+from tests.system.cluster.harness.watermarks import watermarks
 from tests.system.crash.clients import RDKAFKA
 
 
@@ -57,7 +58,7 @@ def read_all(bootstrap, topic):
     consumer = Consumer(RDKAFKA | {"bootstrap.servers": bootstrap, "group.id": "judge"})
     try:
         partition = TopicPartition(topic, 0, 0)
-        _, end = consumer.get_watermark_offsets(TopicPartition(topic, 0), TIMEOUT_S)
+        _, end = watermarks(consumer, TopicPartition(topic, 0))
         consumer.assign([partition])
         values = []
         until(

@@ -19,6 +19,7 @@ from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_membership_changes import held, is_created
 from tests.system.cluster.admin.test_operating import command, status, until
 from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.watermarks import watermarks
 from tests.system.cluster.test_replication import PARTITIONS, WAIT_LIMIT_S, leaders
 from tests.system.crash.clients import RDKAFKA
 from tests.system.crash.isolated import isolated
@@ -58,16 +59,6 @@ class Transactions(threading.Thread):
         )
 
 
-def end_of(consumer, place):
-    """Get a partition's end offset. librdkafka fails if a known node disappears from the metadata meanwhile."""
-    deadline = time.monotonic() + WAIT_LIMIT_S
-    while True:
-        try:
-            return consumer.get_watermark_offsets(place, timeout=5)[1]
-        except KafkaException:
-            assert time.monotonic() < deadline, "no end offset was returned"
-
-
 def read_all(bootstrap):
     """Map each (transaction name, number) to the partitions in which a read_committed consumer sees it."""
     consumer = Consumer(
@@ -82,7 +73,7 @@ def read_all(bootstrap):
     seen = {}
     try:
         places = [TopicPartition("t", partition, 0) for partition in range(PARTITIONS)]
-        ends = {place.partition: end_of(consumer, place) for place in places}
+        ends = {place.partition: watermarks(consumer, place)[1] for place in places}
         consumer.assign(places)
         deadline = time.monotonic() + WAIT_LIMIT_S
         while any(
