@@ -142,8 +142,10 @@ class Disk(Protocol):
         ...
 
     def start_flush(self, file: File, done: FlushDone) -> None:
-        """Flush off the event loop and call `done(error)` on it. Callers start at most one flush per file at a
-        time.
+        """Flush off the event loop and call `done(error)` on it.
+
+        Callers start at most one flush per file at a time, because only one would get an error. A flush that was
+        abandoned by closing its `File` does not count: Linux reports an error to each descriptor that was open.
         """
         ...
 

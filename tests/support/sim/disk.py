@@ -76,7 +76,8 @@ class Inode:
         self.pending: list[tuple[int, bytes | None]] = []
         # Changes whose flush failed. A later flush does not write them; the caller has to write the data again.
         self.lost: list[tuple[int, bytes | None]] = []
-        self.flushing = False
+        # The file through which the latest flush in flight was started.
+        self.flushing: SimFile | None = None
 
     def change(self, position: int, data: bytes | None) -> None:
         self.cached.apply(position, data)
@@ -572,12 +573,13 @@ class SimDisk:
 
     def _start_flush(self, file: SimFile, done: FlushDone) -> None:
         inode = file.inode
-        assert not inode.flushing, f"two flushes of {file.path} at once"
-        inode.flushing = True
+        assert inode.flushing not in self.open_files, f"two flushes of {file.path} at once"
+        inode.flushing = file
         last = inode.pending[-1] if inode.pending else None
 
         def finish() -> None:
-            inode.flushing = False
+            if inode.flushing is file:
+                inode.flushing = None
             # A blocking flush may have settled these changes meanwhile. Later ones are not covered.
             covered = next((count for count, one in enumerate(inode.pending, 1) if one is last), 0)
             self._settle(file.path, inode, covered)
@@ -725,7 +727,7 @@ class SimDisk:
             if isinstance(node, Directory):
                 self._forget_flushing(node)
             else:
-                node.flushing = False
+                node.flushing = None
 
     def _walk(self, folder: Directory, path: str, found: list[str]) -> None:
         if folder.pending:

@@ -146,6 +146,13 @@ def test_concurrent_flushes_of_one_file_are_refused() -> None:
     disk.start_flush(file, lambda error: None)
     with pytest.raises(AssertionError, match="two flushes"):
         disk.start_flush(file, lambda error: None)
+    reopened = disk.open("d/f")
+    with pytest.raises(AssertionError, match="two flushes"):
+        disk.start_flush(reopened, lambda error: None)
+    # A replica that is closed and opened again does not wait for the flush that it abandoned.
+    file.close()
+    disk.start_flush(reopened, lambda error: None)
+    assert disk.flushes_in_flight == 2
 
 
 def test_flushes_of_different_files_run_side_by_side() -> None:
