@@ -132,7 +132,7 @@ class ClusterMembership:
     async def wait_until_accepted(self) -> None:
         """Return when this node may take part in the metadata group. Raises OSError.
 
-        A node that seems to be its cluster's only voter would elect itself without asking anybody. If it is wiped, or
+        A node that seems to be its cluster's only voter would elect itself without a vote request. If it is wiped, or
         a backup from before the cluster grew, only the nodes that reach it can tell, so it listens for them first.
         """
         if not self.join.bootstrap.founders:

@@ -127,7 +127,7 @@ class Raft:
         self.may_campaign = may_campaign
         """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
         self.may_lead_alone = True
-        """The driver clears it while the log may be an older copy. A sole voter asks nobody who could tell."""
+        """The driver clears it while the log may be an older copy. No peer checks a sole voter's log."""
         self.announces_commits = True
         """The driver clears it if nothing waits at the followers. They then learn of commits with the next message."""
         self.now_ms = now_ms
