@@ -60,7 +60,7 @@ class ClusterUnderTest(ABC):
         return self.folder / f"{node}.slow-us"
 
     def _environment(self, node: int) -> dict[str, str]:
-        return {"LD_PRELOAD": str(self._slow), "SLOWFLUSH_CONTROL": str(self._control(node))}
+        return shim.preload(self._slow) | {"SLOWFLUSH_CONTROL": str(self._control(node))}
 
     def launch(self, node: int) -> None:
         assert node not in self.processes, f"node {node} is running"
@@ -232,7 +232,7 @@ class PoweredBrokerCluster(BrokerCluster):
             power.switch_on()
 
     def _environment(self, node: int) -> dict[str, str]:
-        shims = {"LD_PRELOAD": f"{self._powerloss}:{self._slow}"}
+        shims = shim.preload(self._powerloss, self._slow)
         return super()._environment(node) | self._power[node].env | shims
 
     def _begin(self, fault: Fault) -> None:
