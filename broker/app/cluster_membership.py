@@ -132,8 +132,8 @@ class ClusterMembership:
     async def wait_until_accepted(self) -> None:
         """Return when this node may take part in the metadata group. Raises OSError.
 
-        A node that seems to be its cluster's only voter would elect itself without a vote request. If it is wiped, or
-        a backup from before the cluster grew, only the nodes that reach it can tell, so it listens for them first.
+        A node that seems to be its cluster's only voter would elect itself without a vote request. Its data directory
+        may be wiped, or a backup from before the cluster grew. Only a peer can tell, so it first waits for peers.
         """
         if not self.join.bootstrap.founders:
             await self._listen_before_founding()
@@ -153,19 +153,19 @@ class ClusterMembership:
     async def _listen_before_leading(self) -> None:
         log.info("node %d is the only voter, and listens for other nodes for %d ms", self._node_id, LISTEN_MS)
         await sleep(self._scheduler, LISTEN_MS)
-        if silent := self._silent_strangers():
+        if silent := self._silent_unknown_peers():
             log.warning(
                 "waiting for the nodes %s: they are in --peers but unknown to this data directory, which may be an "
                 "older copy. Start them, or remove them from --peers if they have never been members",
                 silent,
             )
-        while self._silent_strangers():
+        while self._silent_unknown_peers():
             await sleep(self._scheduler, HEARTBEAT_MS)
 
-    def _silent_strangers(self) -> list[int]:
+    def _silent_unknown_peers(self) -> list[int]:
         known = {self._node_id, *self.join.bootstrap.founders, *self.join.addresses}
-        strangers = sorted(self._configured_peers.keys() - known)
-        return [node for node in strangers if self.accepts(node) and not self.accepts_raft(node)]
+        unknown = sorted(self._configured_peers.keys() - known)
+        return [node for node in unknown if self.accepts(node) and not self.accepts_raft(node)]
 
     @property
     def first_members(self) -> Membership:
