@@ -146,7 +146,7 @@ class NodeSecurity:
             if not is_loopback(bound[0]):
                 self._warn_if_exposed(listener, join_address(*bound))
         if self._config.security.authorization and not self._config.security.super_users:
-            log.warning("authorization is on without super_users: only existing ACLs give anybody access")
+            log.warning("authorization is on without super_users: only existing ACLs grant access")
         return " and ".join(opened)
 
     def close(self) -> None:

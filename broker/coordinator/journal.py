@@ -3,7 +3,7 @@
 A journal serves one term of the range's leader. Nothing is ever rolled back: when the term ends, the store is thrown
 away, and the next leader loads it from the committed log. Log sequence numbers therefore mean nothing outside the term.
 
-Batches collect in memory until somebody waits for them, or for `LINGER_MS`, and then form one record. Appending a
+Batches collect in memory until a caller waits for them, or for `LINGER_MS`, and then form one record. Appending a
 record starts no flush. The shards of a range share the flush that any of them asks for.
 """
 

@@ -19,7 +19,7 @@ from wire.codec.fetch_codec import FetchPartitionResult, FetchTopicResult
 from wire.request_types import FetchPartition, FetchRequest
 
 RECHECK_MS: Final = 30_000
-"""All partitions are read this often, which finds changes that wake nobody, such as a better read replica."""
+"""All partitions are read this often, which finds changes that wake no fetch, such as a better read replica."""
 _MAX_EPOCH: Final = (1 << 31) - 1
 
 TopicKey = str | UUID | None

@@ -62,7 +62,7 @@ class Screening:
     response: Any = None
     """Set if the request is answered without its handler."""
     amendments: tuple[Amendment, ...] = ()
-    """To be applied to the response in order, whoever makes it."""
+    """To be applied to the response in order, whether or not the handler built it."""
 
     def may(self, operation: Operation, resource_type: ResourceType, name: str = CLUSTER_NAME) -> bool:
         """Whether the caller has a permission that it did not ask to use, so that a denial is not audited."""

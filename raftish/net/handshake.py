@@ -6,7 +6,7 @@
 
 The challenge's HMAC covers "acceptor", the hello and the rest of the challenge. `versions` is the oldest and the newest
 peer protocol version that the sender speaks. Both sides choose the newest common one, and only after authentication, so
-nobody else can force an older version. The layout must never change, because all releases have to understand it.
+a third party cannot force an older version. The layout must never change, because all releases have to understand it.
 
 The magic is "sealogR" for a stream of Raft messages and "sealogT" for a tunnel, whose content is up to the application.
 Both proofs cover both nonces and both node ids, so a recorded, mirrored or misdirected message never passes. The

@@ -1,8 +1,8 @@
 """Detects a data directory that was restored from an older copy. See docs/raft.md, "Rebuilding lost state".
 
 A data directory has a generation, which rises at every start and every `INTERVAL_MS` while the node takes part in
-replication. Heartbeats announce it once it is durable, and every node stores the highest generation that it has heard
-of for each peer. A node is stale if a peer has heard a higher generation, from an earlier process, than the one that
+replication. Heartbeats announce it once it is durable, and every node stores the highest generation that it has seen
+for each peer. A node is stale if a peer has seen a higher generation, from an earlier process, than the one that
 this process found on its disk.
 
     file    two slots of 4096 bytes, written alternately; the valid one with the higher number is current

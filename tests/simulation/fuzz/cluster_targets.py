@@ -119,7 +119,7 @@ def _check_datagram(datagram: bytes) -> None:
     except BadMessage:
         pass
     else:
-        assert datagram in _datagrams(), "a datagram that nobody made"
+        assert datagram in _datagrams(), "a datagram that was never sent"
     body = datagram[:-16]
     signed = body + hmac.digest(heartbeat_key(SECRET), body, hashlib.sha256)[:16]
     gate = Gate(SECRET, 2)
@@ -226,7 +226,7 @@ def _damage_log(chance: random.Random) -> None:
     except CorruptRaftLog as error:
         _names(error, LOG)
         return
-    assert found == entries[: len(found)], "entries that nobody wrote"
+    assert found == entries[: len(found)], "entries that were never written"
     assert len(found) >= int(names[-1].partition(".")[0]) - 1, "only the last file may have lost something"
     # Truncated entries do not return, and the log accepts new ones.
     log.write(None, [Entry(9, len(found) + 1, Kind.NORMAL, b"next")])

@@ -315,7 +315,7 @@ class Leader(Process):
         self._limits = [kept, len(self._barriers)]
 
     def crash(self, kept: int) -> None:
-        """Commit the entries that the next leader has, without telling anybody."""
+        """Commit the entries that the next leader has, without running their callbacks."""
         self._waiters.clear()
         self.loop.ready.clear()
         self._commit(kept)

@@ -71,8 +71,8 @@ class Checker:
         """(index, term) -> (kind, payload, the term before it)"""
         self.committed = [None]
         """By index: (the committed entry, the term in which that was first known)."""
-        self.heard = {}
-        """node -> (term, the node's clock) of the last message from a leader"""
+        self.leader_contact_ms = {}
+        """node -> the node's clock at the last message from a leader"""
         self.answers = {}
         """(leader, node) -> (term, the leader's clock) of the node's last message in that term"""
         self.leading_since = {}
@@ -92,14 +92,14 @@ class Checker:
 
     def crashed(self, node):
         self.commits[node] = 0
-        self.heard.pop(node, None)
+        self.leader_contact_ms.pop(node, None)
 
     def restarted(self, node, now_ms):
         self.logs[node] = Mirror(self.disks[node])
         self.commits[node] = self.disks[node].base
         # The node may have acknowledged a leader just before it went down. Term 0 has no leader.
         if self.disks[node].hard_state.term:
-            self.heard[node] = now_ms
+            self.leader_contact_ms[node] = now_ms
 
     def restored(self, node):
         self.logs[node] = Mirror(self.disks[node])
@@ -112,7 +112,7 @@ class Checker:
             isinstance(message, AppendRequest | Heartbeat | SnapshotRequest | BarrierRequest)
             and message.term >= term_before
         ):
-            self.heard[message.target] = now_ms
+            self.leader_contact_ms[message.target] = now_ms
         elif message.term == term_before:
             self.answers[message.target, message.source] = (message.term, now_ms)
 
@@ -122,12 +122,17 @@ class Checker:
             return
         limit = self.election_timeout_ms + self.tick_ms
         if now_ms - self.leading_since.setdefault((node, raft.term), now_ms) > limit:
-            heard = [node]
+            responders = [node]
             for other in self.disks:
                 term, at_ms = self.answers.get((node, other), (0, 0))
                 if term == raft.term and now_ms - at_ms <= limit:
-                    heard.append(other)
-            require(raft.membership.is_majority(heard), node, "still leads with responses only from", heard)
+                    responders.append(other)
+            require(
+                raft.membership.is_majority(responders),
+                node,
+                "still leads with responses only from",
+                responders,
+            )
 
     def read_asked(self, context, last_index):
         self.read_floors[context] = len(self.committed) - 1, last_index
@@ -247,7 +252,7 @@ class Checker:
             return
         if kind is PreVoteResponse:
             if message.granted:
-                since = now_ms - self.heard.get(node, float("-inf"))
+                since = now_ms - self.leader_contact_ms.get(node, float("-inf"))
                 require(
                     since >= self.election_timeout_ms,
                     node,

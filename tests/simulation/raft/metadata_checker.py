@@ -83,7 +83,7 @@ class Checker:
                 "events",
                 "restores",
                 "snapshots",
-                "taken back",
+                "rolled back",
             ),
             0,
         )

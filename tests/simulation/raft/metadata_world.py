@@ -148,7 +148,7 @@ class Node:
             self.check()
 
         def undone(batches, *args):
-            checker.counts["taken back"] += len(batches)
+            checker.counts["rolled back"] += len(batches)
             taken_back(batches, *args)
 
         meta.committed_to, meta.replicated.restore, meta.replicated._state.undo = spied, restored, undone

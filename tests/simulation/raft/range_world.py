@@ -106,7 +106,7 @@ class Node:
         self.host = None
         self.range = None
         self.flush_ms = 3.0
-        self.heard = []
+        self.deliveries = []
 
     @property
     def replica(self):
@@ -225,7 +225,7 @@ class World:
 
     def _watch(self, node, raft):
         take_output, persisted, take_for_driver = raft.take_output, raft.persisted, raft.log.take_for_driver
-        node.heard.clear()
+        node.deliveries.clear()
 
         def taken():
             output = take_output()
@@ -233,9 +233,9 @@ class World:
                 self.counts["truncations"] += 1
             self.checker.output(node.name, raft, output, node.clock.monotonic_ms())
             # Responses of this event-loop iteration may predate its last inputs.
-            for heard in node.heard:
-                self.checker.delivered(*heard)
-            node.heard.clear()
+            for delivery in node.deliveries:
+                self.checker.delivered(*delivery)
+            node.deliveries.clear()
             if output.seq:
                 node.device.pending.append(output)
             return output
@@ -326,7 +326,7 @@ class World:
             node.clock.call_soon(self._deliver, node, message)
 
     def _deliver(self, node, message):
-        node.heard.append((message, node.raft.term, node.clock.monotonic_ms()))
+        node.deliveries.append((message, node.raft.term, node.clock.monotonic_ms()))
         node.host.received(GROUP, message)
 
     # Readers.

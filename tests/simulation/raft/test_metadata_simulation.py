@@ -38,7 +38,7 @@ def run_chunk(first, voters):
             error.add_note(f"seed {seed}")
             raise
     # Guard against runs that pass because nothing happens.
-    for what, least in (("durable", 20), ("unknown", 3), ("taken back", 3), ("reads", 2), ("events", 50)):
+    for what, least in (("durable", 20), ("unknown", 3), ("rolled back", 3), ("reads", 2), ("events", 50)):
         assert counts[what] >= least * CHUNK, (what, counts)
     for what in ("restores", "snapshots"):
         assert counts[what] > CHUNK // 10, (what, counts)

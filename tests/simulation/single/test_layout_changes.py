@@ -403,7 +403,7 @@ def test_two_hundred_random_changes_under_load_with_crashes(seed: int) -> None:
                 for partition, value in written:
                     expected[partition].append(value)
             if rng.random() < 0.7:
-                # A merge is refused if an earlier change, which nobody waited for, has removed one of its boundaries.
+                # A merge is refused if an earlier change, which was not awaited, has removed one of its boundaries.
                 assert request.wait().error_code in (ErrorCode.none, ErrorCode.invalid_partitions)
         assert contents(world) == expected
         ending = rng.choice(("kill", "cut_power", "restart"))

@@ -55,7 +55,7 @@ def measure(nuisance: Nuisance, seconds: float) -> tuple[int, float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--only", choices=sorted(NUISANCES), help="beside `nobody`")
+    parser.add_argument("--only", choices=sorted(NUISANCES), help="run only this nuisance and the baseline")
     options = parser.parse_args()
     first = 0.0
     for name, nuisance in NUISANCES.items():

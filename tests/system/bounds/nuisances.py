@@ -176,7 +176,7 @@ def produce_of_one_batch(frame_bytes: int) -> tuple[bytes, int]:
 
 
 NUISANCES: dict[str, Nuisance] = {
-    "nobody": nothing,
+    "baseline": nothing,
     "2,000 idle connections": idle_connections,
     "a slow reader": slow_reader,
     "ids without end, transactions never ended": many_ids,

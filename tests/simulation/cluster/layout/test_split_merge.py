@@ -128,10 +128,10 @@ def test_write_waiting_for_its_join_continues_in_the_merged_range():
     cluster.create_topic("t", 3)
     transactor = Transactor(cluster, "x", "t", [0, 1, 2], 2)
     transactor.run(True)
-    receive, heard = Coordinator.receive, []
+    receive, joins = Coordinator.receive, []
 
     def without_joins(self, message, reply):
-        heard.append(message) if isinstance(message, Join) else receive(self, message, reply)
+        joins.append(message) if isinstance(message, Join) else receive(self, message, reply)
 
     node = cluster.leader("t", 0)[0]
     client = cluster.client(node)
@@ -146,7 +146,7 @@ def test_write_waiting_for_its_join_continues_in_the_merged_range():
                 {"name": "t", "partition_data": ({"index": 0, "records": first_batch(transactor)},)},
             ),
         )
-        cluster.run_until(lambda: heard)
+        cluster.run_until(lambda: joins)
         assert layout(cluster, "merge", "t", first=0, last=2).changed
         settled(cluster, 1)
     cluster.run_until(lambda: number in client.answers, max_ms=3000)

@@ -187,7 +187,7 @@ def test_a_member_that_was_replaced_commits_no_offsets(
     assert len(found) == len(wanted) + 1
 
 
-def told(consumer: Any) -> list[tuple[str, int]]:
+def rebalance_events(consumer: Any) -> list[tuple[str, int]]:
     """Return the rebalance listener's non-empty callbacks as (callback, partition count)."""
     assert isinstance(consumer, RemoteConsumer)
     return [(what, len(pairs)) for what, pairs in consumer.handle.call("rebalances") if pairs]
@@ -204,17 +204,17 @@ def test_partitions_revoked_when_another_member_joins(
     first = java.consumer(group=group, config=GROUPS[kind])
     first.subscribe(name)
     settle([first], [PARTITIONS])
-    assert told(first) == [("assigned", PARTITIONS)]
+    assert rebalance_events(first) == [("assigned", PARTITIONS)]
     second = java.consumer(group=group, config=GROUPS[kind])
     second.subscribe(name)
     settle([first, second], [2, 2])
-    heard = told(first)
-    assert heard[0] == ("revoked", revoked)
-    assert heard[1:] == ([("assigned", 2)] if revoked == PARTITIONS else [])
+    events = rebalance_events(first)
+    assert events[0] == ("revoked", revoked)
+    assert events[1:] == ([("assigned", 2)] if revoked == PARTITIONS else [])
     second.close()
     settle([first], [PARTITIONS])
     expected = [("revoked", 2), ("assigned", PARTITIONS)] if kind == "classic" else [("assigned", 2)]
-    assert told(first) == expected
+    assert rebalance_events(first) == expected
 
 
 def test_an_illegal_topic_name_is_an_error_for_a_consumer(java: Opened) -> None:

@@ -252,9 +252,9 @@ def test_batches_left_by_an_earlier_power_cut_do_not_affect_a_later_end_txn(stop
     world.cut_power(keep="none") if stop == "cut_power" else world.kill()
     reconnect(world, producer)
     # After a power cut, a retry cannot be told from the next EndTxn. A kill loses nothing.
-    heard = ErrorCode.producer_fenced if stop == "cut_power" else ErrorCode.none
-    assert producer.end() is heard
-    assert producer.end(commit=False) is (heard or ErrorCode.invalid_txn_state)
+    error = ErrorCode.producer_fenced if stop == "cut_power" else ErrorCode.none
+    assert producer.end() is error
+    assert producer.end(commit=False) is (error or ErrorCode.invalid_txn_state)
     assert read_all(world.client(), "t")[0] == [b"plain", b"kept"]
 
 

@@ -30,7 +30,7 @@ SECRET = b"a secret"
 FAST = TransportLimits(first_backoff_ms=5, max_backoff_ms=20, handshake_ms=2000)
 
 
-class Heard:
+class Inbox:
     def __init__(self):
         self.messages = []
         self.beats = []
@@ -44,13 +44,13 @@ class Heard:
 
 class Node:
     def __init__(self, node, *, secret=SECRET, limits=FAST, tls=None):
-        self.heard = Heard()
+        self.inbox = Inbox()
         self.lines = []
         self.warnings = []
         self.transport = Transport(
             node,
             secret,
-            self.heard,
+            self.inbox,
             os.urandom,
             lambda: 0.0,
             limits=limits,
@@ -95,16 +95,16 @@ def test_messages_and_heartbeats_arrive(run):
         one, two = Node(1), Node(2)
         async with nodes(one, two):
             await until(lambda: one.transport.connected(2) and two.transport.connected(1))
-            said = [(group, append(1, 2, 100_000, group + 1)) for group in range(20)]
-            one.transport.send(2, said)
+            sent = [(group, append(1, 2, 100_000, group + 1)) for group in range(20)]
+            one.transport.send(2, sent)
             two.transport.send(1, [(5, TimeoutNow(2, 1, 3))])
             beats = [(group, Heartbeat(1, 2, 1, 1, 0)) for group in range(100)]
             one.transport.send_beats(2, 7, beats)
-            await until(lambda: len(two.heard.messages) == 20 and one.heard.messages)
-            assert two.heard.messages == said
-            assert one.heard.messages == [(5, TimeoutNow(2, 1, 3))]
-            await until(lambda: sum(len(b) for _, b in two.heard.beats) == 100)
-            assert [beat for _, some in two.heard.beats for beat in some] == beats
+            await until(lambda: len(two.inbox.messages) == 20 and one.inbox.messages)
+            assert two.inbox.messages == sent
+            assert one.inbox.messages == [(5, TimeoutNow(2, 1, 3))]
+            await until(lambda: sum(len(b) for _, b in two.inbox.beats) == 100)
+            assert [beat for _, some in two.inbox.beats for beat in some] == beats
 
     run(go())
 
@@ -118,13 +118,13 @@ def test_messages_of_consecutive_iterations_share_a_write_and_keep_their_order(r
             await until(lambda: one.transport.connected(2))
             stream = one.transport._outgoing[2]
             typed = [(1, PeerPayload(1, 2, 0, b"%d" % number)) for number in range(6)]
-            said = [*typed[:3], (5, append(1, 2)), *typed[3:]]
+            sent = [*typed[:3], (5, append(1, 2)), *typed[3:]]
             with patch.object(stream, "_transport", wraps=stream._transport) as wire:
-                one.transport.send(2, said[:4])
+                one.transport.send(2, sent[:4])
                 await asyncio.sleep(0)
-                one.transport.send(2, said[4:])
-                await until(lambda: len(two.heard.messages) == len(said))
-            assert two.heard.messages == said
+                one.transport.send(2, sent[4:])
+                await until(lambda: len(two.inbox.messages) == len(sent))
+            assert two.inbox.messages == sent
             assert wire.write.call_count == 1
 
     run(go())
@@ -160,8 +160,8 @@ def test_restarted_peer_is_reconnected(run):
             await again.transport.start(addresses[2], addresses)
             await until(lambda: one.transport.connected(2))
             one.transport.send(2, [(1, append(1, 2))])
-            await until(lambda: again.heard.messages)
-            assert again.heard.messages == [(1, append(1, 2))]
+            await until(lambda: again.inbox.messages)
+            assert again.inbox.messages == [(1, append(1, 2))]
             await again.transport.close()
 
     run(go())
@@ -190,7 +190,7 @@ def test_node_with_a_different_secret_is_rejected(run):
             assert "secret" in one.warnings[0]
             assert not one.transport.connected(2)
             assert not stranger.transport.connected(1)
-            assert one.heard.messages == []
+            assert one.inbox.messages == []
 
     run(go())
 
@@ -220,7 +220,7 @@ async def test_peer_that_sends_invalid_data_is_disconnected(data):
         writer.write(encode(9, TimeoutNow(2, 1, 1)) + data)
         with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
-        assert one.heard.messages == [(9, TimeoutNow(2, 1, 1))]
+        assert one.inbox.messages == [(9, TimeoutNow(2, 1, 1))]
         assert any("node 2" in line for line in one.lines)
         writer.close()
 
@@ -238,7 +238,7 @@ def test_unauthenticated_connections_are_limited_and_time_out(run):
             await until(lambda: len(one.transport.pending_connections) == 0)
             _, writer = await shake_hands(addresses[1], 2, 1)
             writer.write(encode(1, TimeoutNow(2, 1, 1)))
-            await until(lambda: one.heard.messages)
+            await until(lambda: one.inbox.messages)
             writer.close()
 
     run(go())
@@ -291,7 +291,7 @@ def test_forged_and_replayed_datagrams_are_refused_even_after_the_receiver_resta
             (forged,) = Sender(b"another", 2, 1).pack(7, beats)
             send_datagrams(addresses[1], forged, b"", b"x" * 2000, recorded, recorded)
             await until(lambda: refused(one) == 4)
-            assert one.heard.beats == [(2, beats)]
+            assert one.inbox.beats == [(2, beats)]
 
             await one.transport.close()
             await asyncio.sleep(0)
@@ -299,7 +299,7 @@ def test_forged_and_replayed_datagrams_are_refused_even_after_the_receiver_resta
             await until(lambda: 2 in restarted.transport._gates)
             send_datagrams(addresses[1], recorded)
             await until(lambda: refused(restarted) == 1)
-            assert restarted.heard.beats == []
+            assert restarted.inbox.beats == []
             await restarted.transport.close()
 
     run(go())
@@ -330,7 +330,7 @@ def test_messages_and_tunnels_work_over_mutual_tls(run, tmp_path):
         async with nodes(one, two):
             await until(lambda: one.transport.connected(2))
             one.transport.send(2, [(1, append(1, 2, 100_000))])
-            await until(lambda: two.heard.messages)
+            await until(lambda: two.inbox.messages)
             reader, writer = await one.transport.open_tunnel(2)
             writer.write(b"ping")
             assert await reader.readexactly(4) == b"ping"
@@ -402,7 +402,7 @@ def test_idle_handshakes_are_bounded_and_cannot_keep_a_peer_out(run, tmp_path, w
             await two.transport.start(("127.0.0.1", free_port()), addresses)
             await until(lambda: two.transport.connected(1))
             two.transport.send(1, [(1, TimeoutNow(2, 1, 1))])
-            await until(lambda: one.heard.messages)
+            await until(lambda: one.inbox.messages)
 
     run(go())
 
@@ -423,7 +423,7 @@ def test_an_error_in_the_receiver_is_reported_and_later_heartbeats_arrive(run):
         )
         async with nodes(one, two):
             await until(lambda: one.transport.connected(2) and 1 in two.transport._gates)
-            with patch.object(two.heard, "received_beats", side_effect=[AssertionError(), None]) as received:
+            with patch.object(two.inbox, "received_beats", side_effect=[AssertionError(), None]) as received:
                 one.transport.send_beats(2, 7, [])
                 one.transport.send_beats(2, 7, [])
                 await until(lambda: received.call_count == 2, timeout_s=5)

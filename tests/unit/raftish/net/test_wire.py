@@ -103,11 +103,11 @@ def test_message_round_trips(group, message):
 
 @settings(max_examples=100)
 @given(st.lists(st.tuples(U64, MESSAGES), max_size=5), st.integers(1, 40))
-def test_stream_framing_does_not_depend_on_chunk_boundaries(said, step):
-    stream = b"".join(encode(group, message) for group, message in said)
+def test_stream_framing_does_not_depend_on_chunk_boundaries(sent, step):
+    stream = b"".join(encode(group, message) for group, message in sent)
     frames = Frames()
-    heard = [decode(f) for at in range(0, len(stream), step) for f in frames.feed(stream[at : at + step])]
-    assert heard == said
+    decoded = [decode(f) for at in range(0, len(stream), step) for f in frames.feed(stream[at : at + step])]
+    assert decoded == sent
 
 
 @settings(max_examples=300)

@@ -78,16 +78,16 @@ def test_watch_on_a_prefix(world: World) -> None:
 
 
 def test_prefix_watches_of_different_lengths_get_their_own_changes(world: World) -> None:
-    heard: dict[str, list[str]] = {prefix: [] for prefix in ("", "/", "/a", "/a/b", "/a/b/c/d", "/x")}
+    delivered: dict[str, list[str]] = {prefix: [] for prefix in ("", "/", "/a", "/a/b", "/a/b/c/d", "/x")}
 
     def listener(prefix: str) -> Any:
-        return lambda events: heard[prefix].extend(e.key for e in events if isinstance(e, Change))
+        return lambda events: delivered[prefix].extend(e.key for e in events if isinstance(e, Change))
 
-    for prefix in heard:
+    for prefix in delivered:
         world.store.watch(listener(prefix), prefix=prefix)
     world.apply(Put("/a", 1), Put("/a/b", 1), Put("/a/bc", 1), Put("no", 1))
     world.told()
-    assert heard == {
+    assert delivered == {
         "": ["/a", "/a/b", "/a/bc", "no"],
         "/": ["/a", "/a/b", "/a/bc"],
         "/a": ["/a", "/a/b", "/a/bc"],

@@ -312,7 +312,7 @@ class TestTimestamps:
         assert code(now_ms - 20_000) is ErrorCode.invalid_timestamp
         assert code(-1) is ErrorCode.none, "a record without a timestamp"
         change(client, TOPIC, "t", [("message.timestamp.type", SET, "LogAppendTime")])
-        assert code(now_ms + 10**12) is ErrorCode.none, "with LogAppendTime nobody asks"
+        assert code(now_ms + 10**12) is ErrorCode.none, "LogAppendTime skips the check"
 
 
 def _append_time_ms(result: Any) -> int:

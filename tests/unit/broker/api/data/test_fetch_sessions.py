@@ -240,7 +240,7 @@ def test_records_arrive_after_a_split(scene):
 
 
 def test_partitions_of_a_retired_range_do_not_stay_idle(scene):
-    """Its successors may take writes before this node has heard of them."""
+    """Its successors may take writes before this node has their metadata."""
     partition = scene.node.topics.get("t").partitions[0]
     assert partition.waiters
     assert partition.log.retire()

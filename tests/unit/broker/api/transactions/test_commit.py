@@ -200,7 +200,7 @@ def test_commits_leave_no_offset_gaps(v2: bool) -> None:
 
 
 def test_a_commit_whose_range_has_failed_is_decided_when_the_range_returns() -> None:
-    """The range's vote may be on the device or not, so nobody can answer before a restart (T3)."""
+    """The range's vote may be on the device or not, so the outcome is unknown until a restart (T3)."""
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
