@@ -152,9 +152,7 @@ class Transaction(Struct, eq=False):
         """Add partitions that the transaction does not have yet."""
         self.partitions |= added
         # A new list, because the store's last record still refers to the old one.
-        listed: list[Any] = [*self._listed, *map(list, added)]
-        listed.sort()
-        self._listed = listed
+        self._listed = sorted([*self._listed, *map(list, added)])
 
     def forget_topic(self, name: str) -> None:
         self.partitions -= {at for at in self.partitions if at[0] == name}
@@ -172,7 +170,7 @@ class Transaction(Struct, eq=False):
             "partitions": self._listed if is_open else [],
             "groups": sorted(self.groups) if is_open and self.groups else [],
             "member": list(self.membership) if self.membership else None,
-            "joined": list(map(list, self.joined.values())),
+            "joined": [*map(list, self.joined.values())],
             "durable": self.durable,
         }
 

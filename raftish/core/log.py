@@ -116,8 +116,8 @@ class RaftLog:
     def extend(self, count: int) -> None:
         """Add `count` entries of the last term that only the driver has. It must have written all earlier ones."""
         self._tail.clear()
-        self._submitted_index = self.last_index = self.last_index + count
-        self._tail_first = self.last_index + 1
+        self._submitted_index = self.last_index = last = self.last_index + count
+        self._tail_first = last + 1
 
     def truncate(self, first: int) -> None:
         """Remove the entries from index `first` on."""

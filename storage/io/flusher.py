@@ -149,10 +149,11 @@ class GroupFlusher:
 
 def notify_all_callbacks(scheduler: Scheduler, callbacks: list[Outcome], error: Exception | None) -> None:
     """Call every callback with `error`. If one raises, the rest run in the next event-loop iteration."""
-    for number, callback in enumerate(callbacks):
-        try:
+    pending = iter(callbacks)
+    try:
+        for callback in pending:
             callback(error)
-        except BaseException:
-            if number + 1 < len(callbacks):
-                scheduler.call_soon(notify_all_callbacks, scheduler, callbacks[number + 1 :], error)
-            raise
+    except BaseException:
+        if rest := list(pending):
+            scheduler.call_soon(notify_all_callbacks, scheduler, rest, error)
+        raise

@@ -79,8 +79,8 @@ class OffsetIndex:
         sizes = self.sizes
         if not self.epochs or self.epochs[-1][0] != term:
             self.epochs.append((term, base_offset))
-        elif sizes and self.positions[-1] + sizes[-1] == position and sizes[-1] + size <= run:
-            sizes[-1] += size
+        elif sizes and self.positions[-1] + (last := sizes[-1]) == position and last + size <= run:
+            sizes[-1] = last + size
             self.timestamps[-1] = self.max_timestamp
             return False
         self.bases.append(base_offset)

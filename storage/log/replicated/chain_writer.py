@@ -172,8 +172,7 @@ class ChainWriter(RangeChain, ABC):
         start = position = segment.end
         sample_at = numbering.sample_at if term == numbering.sampled_term else start
         claim = min(segment.durable_end, segment.committed_end)
-        salt, run_bytes, remember = segment.salt, self.config.run_bytes, self._uncommitted.append
-        frame = self._framer.frame
+        salt, run_bytes, frame = segment.salt, self.config.run_bytes, self._framer.frame
         buffers: list[Buffer] = []
         for record, data, detail, timestamp in entries:
             record.index = index = index + 1
@@ -187,7 +186,7 @@ class ChainWriter(RangeChain, ABC):
                 if detail == MEMBERS_FLAG:
                     numbering.members.append((index, data))
             record.into_index(segment, position, term, timestamp, run_bytes)
-            remember(record)
+            self._uncommitted.append(record)
             position += record.size
         self._written_index = numbering.last_index = index
         segment.entries += len(entries)
@@ -335,7 +334,9 @@ class ChainWriter(RangeChain, ABC):
         """Flush all files with unflushed bytes in parallel. Called by the `GroupFlusher`."""
         self._flush_began_ms = self._scheduler.monotonic_ms()
         self._round_index = self._written_index
-        folder, self._folder_is_new = self.directory if self._folder_is_new else None, False
+        folder = None
+        if self._folder_is_new:
+            folder, self._folder_is_new = self.directory, False
         self._round = FlushRound(self._disk, self._unsealed, folder, self._flushed)
         if not self._round.awaited:
             # A truncation has already flushed everything.

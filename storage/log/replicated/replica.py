@@ -334,13 +334,14 @@ class RangeReplica(ChainWriter):
         Like a group commit for barriers: under load, this sends one round of messages per round trip instead of one
         per event-loop iteration. Nothing that waits for a flush is held back, so a commit takes no longer.
         """
-        self._is_deferred = bool(
+        if (
             self._barriers_in_flight
             and not (self._queue_needs_flush or self._waiting_written)
             and self._queued_bytes <= MAX_DEFERRED_BYTES
-        )
-        if self._is_deferred:
+        ):
+            self._is_deferred = True
             return
+        self._is_deferred = False
         self._write_queue()
         if self._waiting_replicated:
             callbacks, self._waiting_replicated = self._waiting_replicated, []
@@ -403,7 +404,9 @@ class RangeReplica(ChainWriter):
             if not leader.propose(self._payloads(entries), linger_ms):
                 return False
         entries[-1][0].lsn = self._written_lsn = self.appended_lsn
-        self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False
+        self._queue = {}
+        self._queued_bytes = 0
+        self._queue_needs_flush = False
         try:
             self._write_entries(entries, self.term)
         except OSError as error:
@@ -683,12 +686,11 @@ class RangeReplica(ChainWriter):
             self.has_committed_in_term = self.term_at(index) == self.term
         if self._captured_index:
             self._write_checkpoint()
-        hooks = self._hooks
         if transactions.released:
             moved |= transactions.released
             transactions.released.clear()
-        if moved and hooks.on_progress is not None:
-            hooks.on_progress(moved)
+        if moved and self._hooks.on_progress is not None:
+            self._hooks.on_progress(moved)
         if self._waiting:
             waiting, self._waiting, reached = self._waiting, [], []
             for waiter in waiting:

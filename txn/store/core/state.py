@@ -86,7 +86,8 @@ class State:
                 if op.expect != ANY:
                     self._expect(key, op.expect, puts, deletes)
                 puts[key] = op.value
-                deletes.pop(key, None)
+                if key in deletes:
+                    del deletes[key]
             elif type(op) is Delete:
                 key = op.key
                 if op.expect != ANY:
@@ -96,7 +97,7 @@ class State:
                     deletes[key] = None
             else:
                 raise InvalidOperation(f"not an operation: {op!r}")
-        return Batch(lsn or self.lsn + 1, puts, [*deletes], [*map(records.get, [*puts, *deletes])])
+        return Batch(lsn or self.lsn + 1, puts, [*deletes], [*map(records.get, puts | deletes)])
 
     def plan_given(self, lsn: int, puts: dict[str, Value], deletes: list[str]) -> Batch:
         """Rebuild a batch from the net effects that another node planned against the same state.
