@@ -8,8 +8,10 @@ from typing import Any
 
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
+from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.data_directory import claim
 from broker.net.forwarding_client import POLL_S
+from broker.replicas.raft.term_tasks import TermTasks
 from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.codec import decode, encode
@@ -19,20 +21,32 @@ from tests.simulation.engine.clock import DriftingClock
 from tests.simulation.engine.loop import Process
 from tests.simulation.engine.machine import Machine, Worker
 from tests.simulation.engine.peers import Peers
+from txn.store import MetaStore
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
+
+
+class _ObservedNode(ClusterNode):
+    on_shard: Callable[[int, int], None]
+    """Gets the number and the loss term of each coordinator shard that the node loads."""
+
+    def _make_shard(
+        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
+    ) -> CoordinatorShard:
+        self.on_shard(number, loss_term)
+        return super()._make_shard(store, number, term, loss_term, tasks)
 
 
 class ClusterMachine(Machine):
     """Also acts as the node's peer transport and request forwarder."""
 
     def __init__(
-        self, number: int, peers: Peers, on_reboot: Callable[[], None], *args: Any, **named: Any
+        self, number: int, peers: Peers, on_shard: Callable[[int, int], None], *args: Any, **named: Any
     ) -> None:
         super().__init__(*args, **named)
         self.number = number
         self._peers = peers
-        self._on_reboot = on_reboot
+        self._on_shard = on_shard
         self._known: set[int] = set()
         self.clock = DriftingClock(self.process)
 
@@ -41,7 +55,7 @@ class ClusterMachine(Machine):
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
         self.clock = DriftingClock(process)
-        self.member = ClusterNode(
+        self.member = _ObservedNode(
             self.number,
             {number: (one.name, 9093) for number, one in enumerate(self._peers.machines)},
             self.disk,
@@ -56,15 +70,10 @@ class ClusterMachine(Machine):
             boot_id=f"boot-{self.boots}",
             raft_config=RAFT,
         )
+        self.member.on_shard = self._on_shard
         self.member.advertised = (self.name, 9092)
         self.member.start()
         self._ready()
-
-    def die(self, how: str, keep: str = "random") -> None:
-        boots = self.boots
-        super().die(how, keep)
-        if self.boots != boots:
-            self._on_reboot()
 
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
         """Stop cleanly, serving clients until the leaderships are transferred."""

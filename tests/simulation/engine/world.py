@@ -15,7 +15,7 @@ from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
 from tests.simulation.engine.peers import Peers
 from tests.simulation.engine.plan import Plan
-from tests.simulation.history import Event, NodeRebooted
+from tests.simulation.history import Event, ShardHadLoss
 
 
 class Trace:
@@ -58,6 +58,7 @@ class World:
         """Bits were flipped on purpose, so the broker may refuse to start."""
         self.driver = Process(self.loop, "driver")
         self.network = Network(self.driver, f"{plan.seed}/network", plan.latency_ms, self.trace.network)
+        self._loss_terms: Counter[int] = Counter()
         self.machines: list[Machine] = []
         self.peers = Peers(self.network, self.machines)
         self.machines += [self._machine(number) for number in range(plan.nodes)]
@@ -71,8 +72,7 @@ class World:
         return self.plan.nodes > 1
 
     def _machine(self, number: int) -> Machine:
-        on_reboot = partial(self.note, NodeRebooted())
-        make = partial(ClusterMachine, number, self.peers, on_reboot) if self.is_cluster else Machine
+        make = partial(ClusterMachine, number, self.peers, self._shard_loaded) if self.is_cluster else Machine
         return make(
             self.loop,
             self.network,
@@ -83,6 +83,11 @@ class World:
             on_fault=self._fault_inside,
             count=self.count,
         )
+
+    def _shard_loaded(self, shard: int, loss_term: int) -> None:
+        if loss_term > self._loss_terms[shard]:
+            self._loss_terms[shard] = loss_term
+            self.note(ShardHadLoss())
 
     def _fault_inside(self, what: str) -> None:
         self.faults_found.append(f"{what}: {LAST_ERROR.text}")

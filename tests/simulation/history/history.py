@@ -20,7 +20,6 @@ from tests.simulation.history.history_events import (
     FinalOffset,
     FinalRead,
     ListRead,
-    NodeRebooted,
     OffsetListed,
     OffsetSeen,
     OffsetsSent,
@@ -31,6 +30,7 @@ from tests.simulation.history.history_events import (
     Refused,
     Seen,
     Sent,
+    ShardHadLoss,
     Transaction,
     Unusable,
 )
@@ -84,7 +84,7 @@ class History:
         self.running_reads: list[tuple[int, Read]] = []
         self.offsets_listed: list[tuple[int, OffsetListed]] = []
         self.offsets_seen: list[OffsetSeen] = []
-        self.reboots: list[int] = []
+        self.shard_losses: list[int] = []
         self.deleted: set[str] = set()
         self.compacted: set[str] = set()
         self.reads: dict[tuple[Partition, bool], FinalRead] = {}
@@ -147,8 +147,8 @@ class History:
                 self.offsets_listed.append((number, event))
             case OffsetSeen():
                 self.offsets_seen.append(event)
-            case NodeRebooted():
-                self.reboots.append(number)
+            case ShardHadLoss():
+                self.shard_losses.append(number)
             case Deleted():
                 self.deleted.add(event.topic)
             case Compacted():

@@ -193,8 +193,8 @@ class Compacted:
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRebooted:
-    """A node of a cluster has lost the data that it had not flushed."""
+class ShardHadLoss:
+    """A coordinator shard was loaded after a new Loss entry, so it may have forgotten open transactions (E3)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -249,4 +249,4 @@ ClientEvent = (
     | Deleted
     | Compacted
 )
-Event = ClientEvent | NodeRebooted | FinalRead | FinalEnds | FinalOffset
+Event = ClientEvent | ShardHadLoss | FinalRead | FinalEnds | FinalOffset

@@ -18,7 +18,6 @@ from tests.simulation.history import (
     FinalEnds,
     FinalOffset,
     FinalRead,
-    NodeRebooted,
     OffsetListed,
     OffsetSeen,
     OffsetsSent,
@@ -26,6 +25,7 @@ from tests.simulation.history import (
     PlainAcked,
     Read,
     Sent,
+    ShardHadLoss,
     check,
     violations,
 )
@@ -155,13 +155,13 @@ def test_lso_stuck_at_a_finished_transaction(end: str) -> None:
 
 @pytest.mark.parametrize("end", ["commit", "abort"])
 @pytest.mark.parametrize("durable", [False, True])
-@pytest.mark.parametrize("reboot_at", [1, 3, 5], ids=["before the write", "while open", "after the end"])
-def test_only_an_abort_across_a_reboot_may_leave_an_orphan(end: str, durable: bool, reboot_at: int) -> None:
+@pytest.mark.parametrize("loss_at", [1, 3, 5], ids=["before the write", "while open", "after the end"])
+def test_only_an_abort_across_a_loss_entry_may_leave_an_orphan(end: str, durable: bool, loss_at: int) -> None:
     over = [Begun("p", 1, 0, durable), *txn(1, (0, 0, "x"), end=end)[1:]]
-    over.insert(reboot_at, NodeRebooted())
+    over.insert(loss_at, ShardHadLoss())
     held = read(0, 0, end=1, stable=0, begun=len(over))
     last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
-    is_orphan = (end, durable, reboot_at) == ("abort", False, 3)
+    is_orphan = (end, durable, loss_at) == ("abort", False, 3)
     assert kinds([*over, held, *last], replicated=True) == ([] if is_orphan else [violations.HELD_BACK])
 
 

@@ -286,7 +286,7 @@ def _why_finished(
 
 
 def _may_be_orphan(history: History, sent: Sent, txn: Txn, ended_at: int) -> bool:
-    """Return whether the record's transaction was open during a node's reboot, and was then aborted.
+    """Return whether the record's transaction was open at a shard's Loss entry, and was then aborted.
 
     The coordinator may have forgotten this partition, whose leader then learns of the abort only when it asks (rule C6
     in docs/design.md, "Reads"). The final checks still require that the last stable offset passes the record.
@@ -294,7 +294,7 @@ def _may_be_orphan(history: History, sent: Sent, txn: Txn, ended_at: int) -> boo
     if txn.durable or txn.commit_acked or sent.value in history.visible:
         return False
     sent_at, _ = history.sent[sent.value]
-    return any(sent_at < number < ended_at for number in history.reboots)
+    return any(sent_at < number < ended_at for number in history.shard_losses)
 
 
 def _check_offsets_seen(history: History, found: list[Violation]) -> None:

@@ -86,8 +86,7 @@ class State:
                 if op.expect != ANY:
                     self._expect(key, op.expect, puts, deletes)
                 puts[key] = op.value
-                if key in deletes:
-                    del deletes[key]
+                deletes.pop(key, None)
             elif type(op) is Delete:
                 key = op.key
                 if op.expect != ANY:
