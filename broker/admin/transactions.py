@@ -135,7 +135,8 @@ async def abort_transaction(
         The transaction that was aborted.
 
     Raises:
-        KafkaError: INVALID_TXN_STATE if the transaction is not open, or if it committed before the abort arrived.
+        KafkaError: INVALID_TXN_STATE if the transaction is not open, if it committed before the abort arrived, or
+            if it has ended and no coordinator remembers its outcome.
     """
     query = DescribeTransactions(transactional_id=transactional_id)
     candidates = (await list_transactions(client, query)).open
@@ -144,18 +145,23 @@ async def abort_transaction(
         which = "no open transaction" if sequence is None else "finished that transaction already"
         raise KafkaError(ErrorCode.invalid_txn_state, f"transactional id {transactional_id!r} has {which}")
     if (member := found.member_of) is not None:
-        await ask_sink(
-            client, multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
-        )
+        request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
+        if not (await ask_sink(client, request)).repeated:
+            return found
     elif not await _abort_at_a_partition(client, found):
         await _abort_at_the_coordinator(client, found)
+    # Those requests also succeed if nothing is left to abort, so only a recorded abort proves one. A missing commit
+    # does not: coordinators keep a limited number of outcomes, and only in memory.
     outcomes = (await list_transactions(client, query)).finished
-    if any((one.started_ms, one.abort_cause) == (found.started_ms, None) for one in outcomes):
-        raise KafkaError(
-            ErrorCode.invalid_txn_state,
-            f"the transaction of {transactional_id!r} committed before the abort arrived",
-        )
-    return found
+    causes = {one.abort_cause for one in outcomes if one.started_ms == found.started_ms}
+    if causes and None not in causes:
+        return found
+    problem = (
+        "committed before the abort arrived"
+        if causes
+        else "has ended, but its outcome is no longer known: it may have committed"
+    )
+    raise KafkaError(ErrorCode.invalid_txn_state, f"the transaction of {transactional_id!r} {problem}")
 
 
 async def _abort_at_a_partition(client: AdminClient, found: OpenTransaction) -> bool:
