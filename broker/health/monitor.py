@@ -6,11 +6,15 @@ import heapq
 import logging
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
 from typing import Final, NamedTuple
 
 from broker.config.broker_config import BrokerConfig
 from broker.health.probe import Probe
+from broker.metadata.cluster_view import RangeStatus
 from broker.monitoring.problems import Finding, Kind, Problems
+from broker.replicas.range_summaries import REFRESH_STEP
+from raftish.tasks import Future, TaskScope, completion, next_iteration
 from storage.io.clock import Scheduler, Timer
 from storage.io.disk_guard import effective_reserve
 from txn.transaction import NEVER_MS, Transaction
@@ -61,6 +65,8 @@ class Monitor:
         self._history: deque[inspection.Throughput] = deque(maxlen=HISTORY_SAMPLES)
         self._last_sample: tuple[int, _Totals] | None = None
         self._timer: Timer | None = None
+        self._interval_ms = CHECK_INTERVAL_MS
+        self._tasks = TaskScope()
         self._stopping = False
         self._checked_ms: int | None = None
 
@@ -76,15 +82,16 @@ class Monitor:
             self._timer.cancel()
 
     def _tick(self) -> None:
+        self._timer = self._scheduler.call_later(self._interval_ms, self._tick)
+        self._tasks.spawn(self._check_and_sample())
+
+    async def _check_and_sample(self) -> None:
         began_ms = self._scheduler.monotonic_ms()
-        try:
-            self.check()
-            self._sample_throughput()
-        finally:
-            cost_ms = self._scheduler.monotonic_ms() - began_ms
-            # The cap keeps one pause of the whole process from suspending the checks for hours.
-            delay_ms = min(max(CHECK_INTERVAL_MS, cost_ms * CHECK_COST_FACTOR), 10 * CHECK_INTERVAL_MS)
-            self._timer = self._scheduler.call_later(delay_ms, self._tick)
+        await self.check()
+        self._sample_throughput()
+        cost_ms = self._scheduler.monotonic_ms() - began_ms
+        # The cap keeps one pause of the whole process from suspending the checks for hours.
+        self._interval_ms = min(max(CHECK_INTERVAL_MS, cost_ms * CHECK_COST_FACTOR), 10 * CHECK_INTERVAL_MS)
 
     # Health
 
@@ -100,20 +107,31 @@ class Monitor:
         """Whether the node should receive clients, as of the last `check`."""
         return self.phase == "serving" and not self.problems.blocks_readiness
 
-    def check(self) -> None:
-        """Bring `problems` up to date."""
-        faults = list(self.probe.faults())
+    def check(self) -> Future[None]:
+        """Bring `problems` up to date. That takes one event-loop iteration per `REFRESH_STEP` affected ranges."""
+        self._checked_ms = self._scheduler.monotonic_ms()
+        return self._tasks.spawn(self._check())
+
+    async def _check(self) -> None:
+        await completion(partial(self.probe.view.summaries.when_refreshed, self._scheduler))
+        faults, now_ms = list(self.probe.faults()), self._scheduler.now_ms()
+        down, ranges = self.probe.view.down_nodes(), self.probe.ranges_at_risk()
         findings = [
             *faults,
             *(() if any(one.kind is Kind.DISK_FULL for one in faults) else self._disk_findings()),
-            *self._cluster_findings(),
+            *self._node_findings(down),
             *self._transaction_findings(),
         ]
-        self.problems.update(findings, self._scheduler.now_ms())
-        self._checked_ms = self._scheduler.monotonic_ms()
+        found = self.problems.describe(findings, now_ms)
+        for start in range(0, len(ranges), REFRESH_STEP):
+            if start:
+                await next_iteration(self._scheduler)
+            some = ranges[start : start + REFRESH_STEP]
+            found |= self.problems.describe(self._range_findings(some, down), now_ms)
+        self.problems.update(found, now_ms)
 
     def refresh(self, max_age_ms: int) -> None:
-        """Run `check` unless the last one is recent enough. For callers that anyone can trigger."""
+        """Start a `check` unless the last one is recent enough. For callers that anyone can trigger."""
         if self._checked_ms is None or self._scheduler.monotonic_ms() - self._checked_ms > max_age_ms:
             self.check()
 
@@ -133,22 +151,23 @@ class Monitor:
             message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
             yield Finding(kind, f"node {self.node_id}", message)
 
-    def _cluster_findings(self) -> Iterator[Finding]:
+    def _node_findings(self, down: Collection[int]) -> Iterator[Finding]:
         if self.probe.view.controller() < 0:
             message = (
                 f"node {self.node_id} knows no controller; a majority of the nodes must be up and connected"
             )
             yield Finding(Kind.NO_CONTROLLER, f"node {self.node_id}", message)
-        down = self.probe.view.down_nodes()
         nodes = self.probe.nodes() if down else ()
         for node_id in sorted(down):
             message = f"node {node_id} is unreachable"
             if any(node.id == node_id and node.dead for node in nodes):
                 message += (
-                    f" and counts as dead; {_describe_replacement(node_id, nodes, self.probe.ranges())}"
+                    f" and counts as dead; {_describe_replacement(node_id, nodes, self.probe.view.ranges())}"
                 )
             yield Finding(Kind.NODE_UNREACHABLE, f"node {node_id}", message)
-        for one in self.probe.ranges_at_risk():
+
+    def _range_findings(self, ranges: Sequence[RangeStatus], down: Collection[int]) -> Iterator[Finding]:
+        for one in ranges:
             if is_leaderless(one, down):
                 yield Finding(Kind.RANGE_LEADERLESS, one.name, f"range {one.name} has no leader")
             elif one.leader == self.node_id:
@@ -193,8 +212,7 @@ class Monitor:
     # SealogInspect
 
     def describe_node(self) -> inspection.NodeStatus:
-        """Check for problems now, and report."""
-        self.check()
+        """Report the node's state, with the problems of the last `check`."""
         probe, space = self.probe, self.disk_space()
         sizes = [len(partitions) for _, partitions in probe.topics()]
         return inspection.NodeStatus(
@@ -255,12 +273,12 @@ class Monitor:
         )
 
 
-def is_leaderless(one: Range, down: Collection[int]) -> bool:
+def is_leaderless(one: Range | RangeStatus, down: Collection[int]) -> bool:
     """Whether a range has no leader, or its last known leader is among the unreachable nodes."""
     return one.leader < 0 or one.leader in down
 
 
-def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Range]) -> str:
+def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[RangeStatus]) -> str:
     """Say what becomes of a dead node's replicas."""
     # Only the metadata group has no replication factor.
     held = [one for one in ranges if dead in one.replicas and one.wanted is not None]

@@ -97,12 +97,10 @@ class Probe:
                 for (topic, index), committed in shard.offsets.all_committed(group):
                     yield group, topic, index, committed.offset
 
-    def ranges_at_risk(self) -> Sequence[Range]:
-        """Those of `ranges` that may be leaderless or under-replicated. Cheap while the cluster is healthy."""
+    def ranges_at_risk(self) -> Sequence[RangeStatus]:
+        """The Raft groups that may be leaderless or under-replicated. Cheap while the cluster is healthy."""
         view = self.view
-        if view.down_nodes():
-            return self.ranges()
-        return [describe_range(one) for one in (*view.metadata_status(), *view.summaries.degraded())]
+        return view.ranges() if view.down_nodes() else [*view.metadata_status(), *view.summaries.degraded()]
 
     def faults(self) -> Iterator[Finding]:
         """The problems that only the engine can see, such as a failed log."""

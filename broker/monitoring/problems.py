@@ -77,12 +77,12 @@ class Problems:
         self._active: dict[_Key, Problem] = {}
         self._logged: set[_Key] = set()
 
-    def update(self, findings: Iterable[Finding], now_ms: int) -> None:
-        """Replace the list with the result of a complete check."""
-        before, self._active = self._active, {}
+    def describe(self, findings: Iterable[Finding], now_ms: int) -> dict[_Key, Problem]:
+        """Turn some of a check's findings into problems for `update`. A known problem keeps its start time."""
+        found = {}
         for kind, subject, message in findings:
-            known = before.get((kind, subject))
-            self._active[kind, subject] = Problem(
+            known = self._active.get((kind, subject))
+            found[kind, subject] = Problem(
                 kind=kind.label,
                 severity=kind.value.severity,
                 subject=subject,
@@ -90,6 +90,11 @@ class Problems:
                 node=self._node_id,
                 since_ms=known.since_ms if known is not None else now_ms,
             )
+        return found
+
+    def update(self, found: dict[_Key, Problem], now_ms: int) -> None:
+        """Replace the list with the result of a complete check."""
+        before, self._active = self._active, found
         ended = [key for key in before if key in self._logged and key not in self._active]
         begun = [
             key

@@ -10,6 +10,7 @@ from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.data.remote_search import search_remote_log
+from broker.api.waits import result_of
 from broker.health.probe import nodes_on_listener
 from broker.net.call import Call, Steps, stepwise
 from wire.admin import inspection
@@ -23,6 +24,7 @@ def handle(node: NodeContext, call: Call, request: inspection.Request) -> Steps[
     response: inspection.Response | KafkaError
     match request:
         case inspection.DescribeNode():
+            yield from result_of(node.monitor.check().add_done_callback)
             status = shown_status(node.monitor.describe_node(), call.visibility, node)
             nodes = nodes_on_listener(status.nodes, node.cluster, call.caller.listener)
             response = inspection.Response(node=replace(status, nodes=nodes))

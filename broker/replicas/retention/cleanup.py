@@ -30,7 +30,7 @@ logger = logging.getLogger("sealog")
 CHECK_AGAIN_MS: Final = 1_000
 HURRIED_INTERVAL_MS: Final = 5_000
 RANGES_PER_ITERATION: Final = 200
-"""A retention sweep lets the event loop run after this many ranges."""
+"""A retention sweep, or a search for compaction work, lets the event loop run after this many ranges."""
 
 
 class ReplicaCleanup:
@@ -151,15 +151,22 @@ class ReplicaCleanup:
     # Compaction.
 
     def _cleanable_logs(self) -> list[ReplicaLog]:
-        """Return only the logs that the cleaner may have work for."""
-        logs = []
-        groups, self._cleanable = self._cleanable.union(self._changed()), set()
-        for group in sorted(groups):
-            log = self.log_of_group(group)
-            if log is not None and self._needs_cleaner(log):
-                logs.append(log)
-                self._cleanable.add(group)
+        """Return only the logs that the cleaner may have work for. If many have changed, some wait for a later call."""
+        changed = [group for group in self._changed() if group not in self._cleanable]
+        self._examine_later(changed[RANGES_PER_ITERATION:])
+        groups, self._cleanable = self._cleanable.union(changed[:RANGES_PER_ITERATION]), set()
+        return self._examine(sorted(groups))
+
+    def _examine(self, groups: list[int]) -> list[ReplicaLog]:
+        logs = [log for log in map(self.log_of_group, groups) if log is not None and self._needs_cleaner(log)]
+        self._cleanable.update(log.hosted.number for log in logs)
         return logs
+
+    def _examine_later(self, groups: list[int]) -> None:
+        """The failure of a node changes all its ranges at once."""
+        if groups and not self._is_closed:
+            self._scheduler.call_soon(self._examine, groups[:RANGES_PER_ITERATION])
+            self._scheduler.call_soon(self._examine_later, groups[RANGES_PER_ITERATION:])
 
     def _needs_cleaner(self, log: ReplicaLog) -> bool:
         next_sweep_ms = self._scheduler.now_ms() + self._topics.config.retention_check_interval_ms

@@ -53,7 +53,9 @@ def administer(cluster: SimRanges, request: messages.Request) -> Any:
 
 
 def unreachable_message(cluster: SimRanges) -> str:
-    status = cluster.controller().monitor.describe_node()
+    monitor = cluster.controller().monitor
+    monitor.check()
+    status = monitor.describe_node()
     return next(one.message for one in status.problems if one.kind == "node_unreachable")
 
 

@@ -492,8 +492,9 @@ def test_range_below_its_replication_factor_is_reported_as_under_replicated():
     written(cluster, "t", 1)
 
     def problems():
-        statuses = [member.monitor.describe_node() for member in cluster.members.values()]
-        return [one.kind for status in statuses for one in status.problems]
+        for member in cluster.members.values():
+            member.monitor.check()
+        return [one.kind for member in cluster.members.values() for one in member.monitor.problems.active]
 
     cluster.run_until(lambda: not problems())
     operator = Operator(cluster)

@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import Path
 from unittest import mock
 
@@ -16,8 +17,10 @@ import pytest
 
 import broker
 from broker.controller import reassigner
+from broker.health import monitor
 from broker.metadata.records import put_range
 from broker.replicas import range_summaries
+from broker.replicas.retention import cleanup
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
@@ -147,6 +150,44 @@ def test_summaries_are_recomputed_in_steps_when_all_ranges_change_at_once(monkey
     cluster.advance(2_000)
     assert sum(steps) >= len(member.topics.ranges)
     assert max(steps) <= 2 * 4 + 1, "a query adds the metadata group to the last step"
+
+
+def lines_per_iteration(cluster, condition):
+    """Run until `condition` holds, and return the lines that each event-loop iteration has run in `broker`."""
+    totals = [0]
+    with counting_lines("broker") as lines:
+        cluster.run_until(lambda: totals.append(lines.total()) or condition())
+    return [after - before for before, after in pairwise(totals)]
+
+
+def test_the_health_check_after_a_node_failure_is_spread_over_iterations(monkeypatch):
+    for module in (range_summaries, monitor):
+        monkeypatch.setattr(module, "REFRESH_STEP", 4, raising=False)
+    cluster = SimRanges(3, dead_node_timeout_ms=1_000)
+    create_topics(cluster, [f"topic-{number}" for number in range(TOPICS)])
+    member = cluster.controller()
+    cluster.cut_power((member.node_id + 1) % 3)
+    cluster.run_until(lambda: any(one.dead for one in member.node.controller.registry.all().values()))
+    wait_until_quiescent(cluster)
+    for group in member.topics.ranges:
+        member.replica_manager.changes.note(group)
+    member.monitor.start(lambda: (-1, -1), int)
+    lines = lines_per_iteration(cluster, lambda: member.monitor.problems.active)
+    assert max(lines) < 40 * len(member.topics.ranges), "a check in one step takes about 170 lines per range"
+    kinds = Counter(one.kind for one in member.monitor.problems.active)
+    assert kinds == {"node_unreachable": 1, "range_under_replicated": len(member.replica_manager.led()) + 1}
+
+
+def test_the_cleaner_examines_changed_ranges_in_steps(monkeypatch):
+    monkeypatch.setattr(cleanup, "RANGES_PER_ITERATION", 4)
+    cluster = SimRanges(3)
+    create_topics(cluster, [f"topic-{number}" for number in range(6)])
+    member = cluster.controller()
+    with mock.patch.object(member.cleanup, "_needs_cleaner", return_value=True) as examined:
+        member.cleanup._cleanable_logs()
+        assert examined.call_count <= 4
+        cluster.scheduler.run_ready()
+        assert len(member.cleanup._cleanable_logs()) == len(topic_ranges(member))
 
 
 def test_ranges_that_wait_for_a_former_replica_cost_the_controller_little():

@@ -15,16 +15,20 @@ from tests.support.sim.node import SimNode
 GIB = 1 << 30
 
 
+def update(problems: Problems, findings: list[Finding], now_ms: int) -> None:
+    problems.update(problems.describe(findings, now_ms), now_ms)
+
+
 def test_a_problem_is_logged_once_when_it_begins_and_once_when_it_ends(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.INFO, "sealog")
     problems = Problems(1)
     for now_ms in (10, 20):
-        problems.update([Finding(Kind.DISK_FULL, "node 1", f"full at {now_ms}")], now_ms)
+        update(problems, [Finding(Kind.DISK_FULL, "node 1", f"full at {now_ms}")], now_ms)
     assert [(one.since_ms, one.message) for one in problems.active] == [(10, "full at 20")]
     for now_ms in (30, 40):
-        problems.update([], now_ms)
+        update(problems, [], now_ms)
     assert [(one.levelname, one.message) for one in caplog.records] == [
         ("ERROR", "problem disk_full: full at 10"),
         ("INFO", "resolved disk_full: node 1"),
@@ -37,12 +41,12 @@ def test_an_election_is_shown_but_not_logged_and_an_outage_does_not_flood_the_lo
     caplog.set_level(logging.INFO, "sealog")
     problems = Problems(1)
     leaderless = [Finding(Kind.RANGE_LEADERLESS, f"t {index}", "no leader") for index in range(500)]
-    problems.update(leaderless, 0)
+    update(problems, leaderless, 0)
     assert (len(problems.active), problems.blocks_readiness) == (500, False)
-    problems.update([], LOG_DELAY_MS - 1)
-    problems.update(leaderless, LOG_DELAY_MS)
+    update(problems, [], LOG_DELAY_MS - 1)
+    update(problems, leaderless, LOG_DELAY_MS)
     assert not caplog.records
-    problems.update(leaderless, 2 * LOG_DELAY_MS)
+    update(problems, leaderless, 2 * LOG_DELAY_MS)
     assert caplog.messages[LOGGED_PER_KIND:] == ["problem range_leaderless: and 490 more"]
 
 
@@ -60,6 +64,7 @@ def test_an_election_is_shown_but_not_logged_and_an_outage_does_not_flood_the_lo
 def test_free_space_decides_the_disk_problems(space: DiskSpace, kinds: list[str], ready: bool) -> None:
     monitor = SimNode().node.monitor
     monitor.disk_space = lambda: space
+    monitor.check()
     status = monitor.describe_node()
     assert ([one.kind for one in status.problems], status.ready) == (kinds, ready)
 
