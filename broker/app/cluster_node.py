@@ -31,6 +31,7 @@ from broker.coordinator.range_term import ShardHost
 from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
 from broker.coordinator.totals import ShardTotals
+from broker.coordinator.trimming import find_shard_gap
 from broker.health.monitor import Monitor
 from broker.health.probe import Probe
 from broker.metadata.cluster_view import NO_NODE, Broker
@@ -39,6 +40,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
 from broker.metadata.node_registry import is_removed
+from broker.metadata.records import RangeRecord
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import ReplicaDropped
@@ -76,6 +78,7 @@ from raftish.tasks import TaskScope, completion, next_iteration, sleep
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
+from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.store import MetaStore, Options, StoreFailed
 
@@ -229,12 +232,7 @@ class ClusterNode:
             self._send_to_controller,
             lambda group: self.cleanup.changed(group),
         )
-        # After an unsafe recovery, the metadata may be older than the logs.
-        self.replica_manager.find_gap = lambda record, replica: (
-            self.log_starts.find_gap(record, replica)
-            if self.metadata.view.get(keys.RECOVERIES) is None
-            else None
-        )
+        self.replica_manager.find_gap = self._find_gap
         self.view: RangesView = RangesView(
             node_id,
             scheduler,
@@ -492,6 +490,14 @@ class ClusterNode:
         if self.node.controller is not None:
             self.node.controller.topics.reconcile()
             self.node.controller.layouts.reconcile()
+
+    def _find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+        if record.holds_shards:
+            return find_shard_gap(replica)
+        # After an unsafe recovery, the metadata may be older than the logs.
+        if self.metadata.view.get(keys.RECOVERIES) is not None:
+            return None
+        return self.log_starts.find_gap(record, replica)
 
     def _on_replica_opened(self, group: int) -> None:
         self.topics.replica_changed(group)

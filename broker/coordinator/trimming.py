@@ -20,6 +20,7 @@ from broker.replicas.hosted import HostedReplica
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.tasks import sleep
 from storage.io.disk import MAX_LOADS, ColdRead
+from storage.log.replicated.replica import RangeReplica
 from txn.store import StoreFailed
 from txn.store.core.ops import RESERVED
 from txn.store.core.state import State
@@ -95,6 +96,25 @@ def next_step(state: State, after: str | None) -> tuple[bytes, str | None]:
         if count == STEP_RECORDS or len(encoded) >= STEP_BYTES:
             return bytes(encoded), key
     return bytes(encoded), None
+
+
+def find_shard_gap(replica: RangeReplica) -> str | None:
+    """Describe records that a shard needs for its load, but that a newly opened replica lacks. Blocks on reads."""
+    for shard in range(replica.first, replica.last + 1):
+        partition = replica.partition(shard)
+        found = partition.log_start_offset
+        try:
+            # Trimming never drops a shard's last record.
+            has_records = 0 < found < partition.high_watermark
+            wanted = shard_log.last_marks(replica, shard).log_start if has_records else 0
+        except KafkaError:
+            continue  # The load reports a record that cannot be read.
+        if found > wanted:
+            return (
+                f"a segment is missing from {replica.directory}: coordinator shard {shard} needs records "
+                f"before offset {found}, which are in no file"
+            )
+    return None
 
 
 def drop_old_segments(find: Callable[[], HostedReplica | None], first: int = 0, loads: int = 0) -> None:

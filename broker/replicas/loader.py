@@ -70,6 +70,7 @@ class ReplicaOwner(Protocol):
     cache: SegmentCache
     disk_guard: DiskGuard
     repairs_damage: bool
+    find_gap: Callable[[RangeRecord, RangeReplica], str | None]
 
     def record(self, group: int) -> RangeRecord | None: ...
 
@@ -113,12 +114,22 @@ class ReplicaLoader:
         self._child_bootstrap = ChildBootstrap(
             rpc.node_id, disk, scheduler, owner.hosted.get, log_config, self._on_child_created, rpc
         )
-        self._is_closed = False
+        self._unverified: dict[HostedReplica, RangeReplica] = {}
+        """Open replicas that begin after the known log starts. They wait for `on_caught_up`."""
+        self._has_caught_up = self._is_closed = False
 
     def close(self) -> None:
         self._is_closed = True
         self.restores.close()
         self._child_bootstrap.close()
+        while self._unverified:
+            self._unverified.popitem()[1].close(flush=False)
+
+    def on_caught_up(self) -> None:
+        """Decide on the replicas that waited for current log starts. Raises `Fatal` as `open` does."""
+        self._has_caught_up = True
+        for hosted in list(self._unverified):
+            self._join_if_complete(hosted, self._unverified.pop(hosted))
 
     def cancel_bootstrap(self, hosted: HostedReplica) -> None:
         """Give up a child replica that is no longer wanted, if it still waits for its data."""
@@ -137,7 +148,7 @@ class ReplicaLoader:
 
         Raises:
             OSError, CorruptLog: The files are unreadable or damaged.
-            Fatal: The files are missing although the replica has voted or acknowledged entries, and repair is off.
+            Fatal: Files are missing although the replica has voted or acknowledged entries, and repair is off.
         """
         group, record = hosted.number, hosted.record
         folder = directory(group)
@@ -209,23 +220,41 @@ class ReplicaLoader:
     def _on_files_missing(self, hosted: HostedReplica) -> None:
         record, folder = hosted.record, directory(hosted.number)
         missing = Fatal(f"the files of {record.topic} {record.first}-{record.last} are gone from {folder}")
+        if self._owner.repairs_damage:
+            make_dir_durable(self._disk, folder)
+        self._on_damage(hosted, missing)
+
+    def _on_damage(self, hosted: HostedReplica, damage: Exception) -> None:
+        """Keep a replica out of its Raft group until it is repaired. Raises `damage` if repair is off."""
         if not self._owner.repairs_damage:
-            raise missing
-        make_dir_durable(self._disk, folder)
-        hosted.mark_damaged(missing)
+            raise damage
+        hosted.mark_damaged(damage)
         self._on_created(hosted, None, None)
 
     def _join_existing(self, hosted: HostedReplica) -> None:
         try:
             replica = self._open_existing(hosted)
+        except UnknownFormat:
+            raise  # Files of a newer format are not damaged, and must not be replaced.
         except CorruptLog as damage:
-            # Files of a newer format are not damaged, and must not be replaced.
-            if isinstance(damage, UnknownFormat) or not self._owner.repairs_damage:
-                raise
-            hosted.mark_damaged(damage)
-            self._on_created(hosted, None, None)
+            self._on_damage(hosted, damage)
         else:
+            self._join_if_complete(hosted, replica)
+
+    def _join_if_complete(self, hosted: HostedReplica, replica: RangeReplica) -> None:
+        """Join the Raft group, unless the replica may lack its oldest segments.
+
+        Only current metadata tells such a replica from one that retention has trimmed. Until then it must not lead,
+        vote, serve reads, or be the source of a snapshot or of a child.
+        """
+        gap = self._owner.find_gap(hosted.record, replica) if self._is_recorded(hosted) else None
+        if gap is None:
             self._join(hosted, replica)
+        elif not self._has_caught_up:
+            self._unverified[hosted] = replica
+        else:
+            replica.close(flush=False)
+            self._on_damage(hosted, Fatal(gap))
 
     def reopen(self, hosted: HostedReplica) -> None:
         """Open a replica that was taken offline, and join its Raft group again. Raises OSError or CorruptLog."""
@@ -287,6 +316,7 @@ class ReplicaLoader:
                 self._owner.disk_guard.note_error(error)
                 self._scheduler.call_later(CREATE_AGAIN_MS, self._owner.create_again, hosted)
             hosted.move(Stage.FAILED)
+            self._child_bootstrap.check_soon()  # A child that waited for this parent must now copy from a peer.
             if not self._is_recorded(hosted):
                 self._owner.remove(hosted)
             return

@@ -85,7 +85,7 @@ class ReplicaManager:
         self.on_fault: Callable[[], None] = lambda: None
         """Called when a replica may have been added to `faulty`."""
         self.find_gap: Callable[[RangeRecord, RangeReplica], str | None] = lambda record, replica: None
-        """See `LogStarts.find_gap`."""
+        """Describes a replica's oldest records if they are gone although the known log start has not passed them."""
         self.recorded_durable_ends: dict[int, dict[int, int]] = {}
         """By Raft group: `HostedReplica.durable_ends` as an earlier process recorded them."""
         self.cache = SegmentCache()
@@ -107,8 +107,6 @@ class ReplicaManager:
         self._records: dict[int, RangeRecord] = {}
         self._queue: list[int] = []
         self._is_open_due = False
-        self._recovered: list[tuple[HostedReplica, RangeReplica]] = []
-        """The replicas that were opened from existing files, until `_check_recovered` has seen them."""
         self._unclaimed: dict[int, int] = {}
         """Groups that have a slot but no record yet, each with the metadata index by which the record must appear."""
         self._has_caught_up = not hard_states.groups
@@ -205,6 +203,12 @@ class ReplicaManager:
         self._has_caught_up = self._has_passed_barrier = True
         for hosted in self.hosted.values():
             self.update_candidacy(hosted)
+        try:
+            self._loader.on_caught_up()
+        except Fatal as failure:
+            self._is_closed = True
+            self._fatal(failure)
+            return
         for group, lsn in list(self._deferred.items()):
             self.on_record(group, self._records[group], lsn)
         self._wake()
@@ -294,28 +298,7 @@ class ReplicaManager:
         self._queue.append(group)
         self._wake()
 
-    def _check_recovered(self) -> None:
-        """Take the replicas that lack their oldest segments offline, or raise `Fatal` if they cannot be repaired.
-
-        Only the current metadata tells such a replica from one that retention has trimmed. A replica that a snapshot
-        has replaced meanwhile is skipped, because its files may be newer than the metadata.
-        """
-        while self._has_passed_barrier and self._recovered:
-            hosted, replica = self._recovered.pop()
-            is_current = hosted.stage is Stage.HERE and hosted.replica is replica
-            if is_current and (gap := self.find_gap(hosted.record, replica)) is not None:
-                if not self.repairs_damage:
-                    raise Fatal(gap)
-                hosted.mark_damaged(Fatal(gap))
-                self.take_offline(hosted)
-
     def _wake(self) -> None:
-        try:
-            self._check_recovered()
-        except Fatal as failure:
-            self._is_closed = True
-            self._fatal(failure)
-            return
         if not self._queue:
             self.has_started |= self._has_passed_barrier
         elif not self._is_open_due:
@@ -333,10 +316,9 @@ class ReplicaManager:
         try:
             self._loader.open(hosted)
         except (OSError, Fatal, CorruptLog) as failure:
+            self._is_closed = True
             self._fatal(failure)
             return
-        if hosted.replica is not None:
-            self._recovered.append((hosted, hosted.replica))
         self._wake()
 
     # Full disks and repair.

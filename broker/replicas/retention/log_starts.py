@@ -155,9 +155,9 @@ class LogStarts:
     def find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
         """Describe the replica's oldest records if they are gone although the log start has not passed them.
 
-        The applied metadata must be at least as new as the replica's files.
+        A gap is certain only if the applied metadata is at least as new as the replica's files.
         """
-        for index in () if record.holds_shards else range(record.first, record.last + 1):
+        for index in range(record.first, record.last + 1):
             wanted = self._starts.get(record.topic, {}).get(index, 0)
             found = replica.partition(index).log_start_offset
             if found > wanted:

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
+from broker.coordinator.trimming import Trimmer
 from broker.metadata.fatal import Fatal
+from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from tests.simulation.cleanup.world import World
+from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import (
     SimRanges,
     Writer,
@@ -88,15 +92,66 @@ def restart_without(world: World, node: int, path: str) -> None:
     world.cluster.cut_power(node)
     if world.disk(node).exists(path):
         world.disk(node).remove(path)
+        world.disk(node).flush_dir(path.rpartition("/")[0])
     world.cluster.start(node)
     world.advance(5_000)
 
 
 def test_a_replica_that_lacks_its_oldest_segment_is_repaired() -> None:
     world = cluster()
+    world.seal()
     leader = world.leaders("t")[0]
     restart_without(world, leader, world.paths(leader)[0])
     assert_repaired(world, RECORDS)
+
+
+def test_a_replica_that_lacks_its_oldest_segment_takes_no_part_before_the_node_has_caught_up() -> None:
+    """Until then the node cannot tell the loss from retention. As a leader it would make consumers skip records."""
+    world = cluster()
+    world.seal()
+    leader = world.leaders("t")[0]
+    node, behind = (leader + 1) % 3, (leader + 2) % 3
+    group = replica_of(world, node).number
+    world.cluster.lost = lambda _, number, message: number == group and message.target == behind
+    world.write(0, (b"k", b"only on two nodes"))
+    world.advance(100)
+    oldest = world.paths(node)[0]
+    world.cluster.cut_power(leader)
+    world.cluster.lost = nothing_is_lost
+    with patch.object(MetadataBarrier, "wait", lambda _, done: done(False)):
+        restart_without(world, node, oldest)
+        assert len(topic_replicas(world.node(node))) == 2
+        assert not world.node(node).replica_manager.leads(replica_of(world, node))
+        assert group not in world.node(node).host.groups
+        assert world.leaders("other")[0] in (node, behind)
+    world.cluster.start(leader)
+    world.advance(1_000)
+    assert_repaired(world, [*RECORDS, (b"k", b"only on two nodes")])
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_coordinator_log_that_lacks_its_oldest_segment_is_damaged(size: int) -> None:
+    world = World(size, repair_damaged_replicas=True)
+    world.coordinate_on_controller("tx")
+    world.transaction("tx")
+    node = world.controller
+    member = world.node(node)
+    group = member.topics.shard_groups[member.shards.number_of("tx")]
+    replica = member.replica_manager.replica_of(group)
+    for _ in range(2):
+        with patch.object(Trimmer, "sealed"):
+            assert replica.roll()
+            world.advance(100)
+    oldest = replica.segments[0].path
+    if size == 1:
+        world.disk(node).remove(oldest)
+        with pytest.raises(Fatal, match="a segment is missing"):
+            world.single.kill()
+        return
+    restart_without(world, node, oldest)
+    world.cluster.run_until(lambda: world.disk(node).exists(oldest), max_ms=5_000)
+    world.coordinate_on_controller("tx")
+    assert world.transaction("tx").epoch > 0
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
