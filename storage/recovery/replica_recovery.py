@@ -18,7 +18,7 @@ from collections.abc import Callable, Mapping
 from contextlib import closing, suppress
 
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
+from storage.io.disk import Disk, join
 from storage.log.replicated.compacted_names import generation_of, read_names
 from storage.log.replicated.entry_reader import read_roll
 from storage.log.replicated.install_snapshot import take_over
@@ -73,6 +73,7 @@ class ReplicaRecovery(ChainScan):
         if not headers:
             raise CorruptLog(self.directory, 0, "no segment of the range is here")
         oldest = min(headers.values(), key=lambda header: header.numbered.first_index)
+        inherited = [one.name for one in self.ancestry.segments if one.segment_id in self.ancestry.lasts]
         if oldest.numbered.first_index == 1:
             self.take_ancestors()
             self._footers = [one for one in self.before if one.segment_id in self.ancestry.lasts]
@@ -96,6 +97,7 @@ class ReplicaRecovery(ChainScan):
         if len(self.found) > 1 and read_roll(parent := self.found[-2].segment).retires:
             self.retired_at = parent.numbering.last_index
         self._check_left_over(headers)
+        self._check_start(inherited)
         self._judge()
         self._load_aborted()
 
@@ -106,6 +108,20 @@ class ReplicaRecovery(ChainScan):
                 log = self.partitions[partition - self.first]
                 if last >= log.log_start_offset:
                     log.transactions.add_aborted(producer_id, first, last)
+
+    def _check_start(self, inherited: list[str]) -> None:
+        """Check that retention can explain a missing start of the log. `inherited` names the parents' last segments.
+
+        Retention drops the oldest file first, and keeps the newest sealed one for the offsets in its footer.
+        """
+        oldest = self.found[0].segment
+        if oldest.header.numbered.first_index == 1:
+            return
+        if oldest.state != "SEALED":
+            raise CorruptLog(oldest.path, 0, "this segment is not sealed, but the one before it is absent")
+        for name in inherited:
+            if self.disk.exists(join(self.directory, name)):
+                raise CorruptLog(oldest.path, 0, f"the segments between {name} and this one are absent")
 
     def _check_left_over(self, headers: Mapping[int, HeaderBlock]) -> None:
         """Check that unreachable files hold nothing committed. They must come from lost or truncated rolls."""
@@ -202,14 +218,14 @@ class ReplicaRecovery(ChainScan):
             self.transactions.restore([known.transactions.unresolved])
         numbering = segment.numbering
         scanner = Scanner(file, segment.header, segment.scanned_from, limit)
-        child: int | None = None
+        roll: Roll | None = None
         for entry in scanner.all():
             found.claim = max(found.claim, entry.durable)
             if entry.term < (numbering.last_term or 0):
                 raise CorruptLog(
                     segment.path, entry.position, f"an entry of term {entry.term} after a later one"
                 )
-            if child is not None:
+            if roll is not None:
                 raise CorruptLog(segment.path, entry.position, "an entry follows the roll that ends the file")
             record = self._record(segment, entry)
             record.index = numbering.last_index + 1
@@ -222,9 +238,16 @@ class ReplicaRecovery(ChainScan):
                 if entry.flag == MEMBERS_FLAG:
                     numbering.members.append((record.index, entry.payload))
                 elif entry.flag == ROLL_FLAG:
-                    child = self._roll(found, entry, record, headers)
+                    roll = self._roll(segment, entry, record)
         self._take_rest(found, scanner)
-        return child
+        if roll is None:
+            return None
+        if roll.child_id not in headers:
+            self._check_child_was_not_durable(found, roll)
+            if self.readonly:
+                return None
+            self._recreate_child(segment, roll, self.uncommitted[-1])
+        return roll.child_id
 
     def _record(self, segment: Segment, entry: ScannedEntry | ControlEntry) -> Uncommitted:
         if isinstance(entry, ControlEntry):
@@ -250,10 +273,7 @@ class ReplicaRecovery(ChainScan):
             )
         return Uncommitted.of_batch(log, header, entry.txn_seq, 0, self.now_ms)
 
-    def _roll(
-        self, found: Found, entry: ControlEntry, record: Uncommitted, headers: Mapping[int, HeaderBlock]
-    ) -> int | None:
-        segment = found.segment
+    def _roll(self, segment: Segment, entry: ControlEntry, record: Uncommitted) -> Roll:
         try:
             roll = decode(entry.payload, entry.term)
         except BadPayload as error:
@@ -263,21 +283,28 @@ class ReplicaRecovery(ChainScan):
         record.roll = Rolled(segment, self.partitions)
         self.rolls.append(record.roll)
         segment.change_state("FULL")
-        if roll.child_id not in headers:
-            if self.readonly:
-                return None
-            self._recreate_child(segment, roll, record)
-        return roll.child_id
+        return roll
+
+    def _check_child_was_not_durable(self, parent: Found, roll: Roll) -> None:
+        """Raise CorruptLog unless a crash can explain that the child of a roll has no valid header block.
+
+        A child is created before its roll entry is written and removed after that is truncated, so only a power cut
+        can take it. The parent gets its end mark after a flush that covers the child.
+        """
+        path = join(self.directory, segment_name(roll.child_id))
+        is_absent = not self.disk.exists(path)
+        if self.durable_ends.get(roll.child_id, 0) or (is_absent and parent.ended):
+            raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
+        if is_absent and self.has_all_writes:
+            raise CorruptLog(path, 0, "the file is absent, and no power cut can have lost it")
 
     def _recreate_child(self, segment: Segment, roll: Roll, record: Uncommitted) -> None:
-        """Recreate the child of a roll entry, or only its header block, unless it is known to have been durable.
+        """Recreate the child of a roll entry, or only its header block.
 
         A torn header block cannot be told from a damaged one, behind which there may be acknowledged entries. The
         roll determines the block, so it is written again, and the entries are then scanned like any others.
         """
         path = f"{self.directory}/{segment_name(roll.child_id)}"
-        if self.durable_ends.get(roll.child_id, 0):
-            raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
         if self.disk.exists(path):
             self.unreadable.pop(roll.child_id, None)
             with closing(self.disk.open(path)) as file:

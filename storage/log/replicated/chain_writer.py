@@ -282,9 +282,11 @@ class ChainWriter(RangeChain, ABC):
             raise AssertionError(f"entry {index} is committed and would be truncated")
         cut_at = self._active.end
         removed = []
+        children = []
         while self._uncommitted and self._uncommitted[-1].index >= index:
             record = self._uncommitted.pop()
             if record.roll is not None:
+                children.append(self._active)
                 self._drop_child(record.roll)
             record.roll_back()
             removed.append(record)
@@ -293,16 +295,22 @@ class ChainWriter(RangeChain, ABC):
         segment.numbering.truncate(index)
         self._written_index = self.last_index
         segment.cut(cut_at, self.config)
+        # The children go last, because recovery takes a roll entry without its child for a lost file.
+        for child in children:
+            self._disk.remove(child.path)
+            self._disk.flush_dir(self.directory)
         if self._round is not None:
             self._round.cut(segment, cut_at)
             self._round_index = min(self._round_index, self._written_index)
+        else:
+            self._close_gone()
         self._checkpointer.discard()
         self._check_at = 0
         self._log_lsn += 1
         return removed
 
     def _drop_child(self, rolled: Rolled) -> None:
-        """Remove the emptied child of a truncated roll. Each removal is flushed, so a power cut leaves no gap.
+        """Take the emptied child of a truncated roll out of the chain. The caller removes its file.
 
         It has no checkpoint, because none of its entries was committed.
         """
@@ -316,13 +324,13 @@ class ChainWriter(RangeChain, ABC):
         self._unsealed.remove(child)
         self._activate(parent)
         parent.change_state("WRITABLE")
-        self._disk.remove(child.path)
-        self._disk.flush_dir(self.directory)
+        self._gone.append(child)
         if self._round is not None:
             self._round.cut(child, 0)
-            self._gone.append(child)
-        else:
-            child.close()
+
+    def _close_gone(self) -> None:
+        while self._gone:
+            self._gone.pop().close()
 
     # Flushing.
 
@@ -349,8 +357,8 @@ class ChainWriter(RangeChain, ABC):
         if error is not None:
             self.fail(error)
             return
-        while self._gone:
-            self._gone.pop().close()
+        if self._gone:
+            self._close_gone()
         took_ms = self._scheduler.monotonic_ms() - self._flush_began_ms
         self.flush_ms += (took_ms - self.flush_ms) / 8
         if took_ms > QUICK_FLUSH_MS or self._slow_flushes:
@@ -436,8 +444,7 @@ class ChainWriter(RangeChain, ABC):
             self._round = None
         self._sealer.stop()
         self._checkpointer.stop()
-        while self._gone:
-            self._gone.pop().close()
+        self._close_gone()
         return self._flusher.stop(error)
 
     def fail(self, error: OSError) -> None:

@@ -64,6 +64,7 @@ from storage.segment.payloads import (
     encode_roll,
     encode_transaction_entry,
 )
+from storage.segment.segment_file import Segment
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import LOG_OVERHEAD, BatchHeader, pack_assigned
 
@@ -600,6 +601,17 @@ class RangeReplica(ChainWriter):
         if self._active.end >= self._check_at:
             self._check_limits()
 
+    def _write_roll(self, record: Uncommitted, entry: EntryLike, roll: Roll) -> Segment:
+        """Write a leader's roll entry and return its child. Recovery relies on the child being created first."""
+        child = self._active.create_child(roll, entry.index, entry.term, self.config)
+        try:
+            self._write_entries([(record, entry.payload, ROLL_FLAG, 0)], entry.term)
+            self._file.drain()  # The child must never have entries while its parent lacks some.
+        except OSError:
+            child.close()
+            raise
+        return child
+
     def _roll_back_from(self, index: int) -> None:
         for record in self._truncate(index):
             if record.closing is not None:
@@ -637,10 +649,10 @@ class RangeReplica(ChainWriter):
             if content is None:
                 unwritten.append((record, payload, _FLAG_OF[entry.kind], 0))
             elif isinstance(content, Roll):
-                self._write_entries([*unwritten, (record, payload, ROLL_FLAG, 0)], term)
+                if unwritten:
+                    self._write_entries(unwritten, term)
                 unwritten = []
-                self._file.drain()  # The child must never have entries while its parent lacks some.
-                self._roll_into(self._active.create_child(content, entry.index, term, self.config), content)
+                self._roll_into(self._write_roll(record, entry, content), content)
             else:
                 record.closing = content
                 self._closing.uncommitted.append(content)

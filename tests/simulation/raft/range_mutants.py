@@ -97,8 +97,8 @@ MUTANTS = [
             (
                 RangeReplica,
                 "_write_received",
-                "self._roll_into(self._active.create_child(content, entry.index, term, self.config), content)",
-                "pass",
+                "self._roll_into(self._write_roll(record, entry, content), content)",
+                "self._write_entries([(record, payload, ROLL_FLAG, 0)], term)",
             ),
         ),
         0,
@@ -136,7 +136,7 @@ MUTANTS = [
     ),
     Mutant(
         "a child outlives the truncation of its roll",
-        ((ChainWriter, "_drop_child", "self._disk.remove(child.path)", "pass"),),
+        ((ChainWriter, "_truncate", "self._disk.remove(child.path)", "pass"),),
         5,
     ),
     Mutant(

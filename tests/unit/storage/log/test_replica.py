@@ -5,6 +5,7 @@ See docs/raft.md, "The range log as a Raft log".
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
 from storage.segment.format import (
     MEMBERS_FLAG,
+    CorruptLog,
     Numbered,
     UnknownFormat,
     control_entry_size,
@@ -27,7 +29,7 @@ from storage.segment.numbering import MEMBERSHIP, NOOP, NORMAL, POSITION_EVERY_B
 from storage.segment.payloads import BadPayload, Batch, Roll, decode, encode_roll
 from storage.segment.scan import ControlEntry, Scanner
 from tests.support.campaigns import campaign_size
-from tests.support.sim.disk import SimDisk
+from tests.support.sim.disk import PowerCut, SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.unit.storage.range_model import make_batch
 from tests.unit.storage.replica_model import (
@@ -310,6 +312,33 @@ def test_child_segment_lost_in_a_power_cut_is_recreated() -> None:
     assert rig.replica.active.header.created_ms == 44
     fill(rig, [2])
     assert [entry.term for entry in read_all(rig.replica)] == [1, 1, 2]
+
+
+def test_missing_child_is_refused_once_its_parent_has_an_end_mark() -> None:
+    rig = Rig()
+    rig.replica.write(None, [Entry(1, 1, NORMAL, encode_roll(Roll(2, 1))), batch_entry(1, 2, 0, 0)])
+    rig.replica.commit_to(2)
+    rig.replica.when_all_durable(lambda _: None)
+    rig.scheduler.run_until(lambda: rig.replica._sealer.state == "WRITING")
+    disk = rig.disk.crash(0, keep="none")
+    disk.remove(rig.replica.active.path)
+    assert any("was durable" in finding.detail for finding in check_directory(disk, FOLDER))
+    with pytest.raises(CorruptLog, match="was durable"):
+        open_one(disk, SimScheduler())
+
+
+@pytest.mark.parametrize("step", range(1, 30))
+def test_a_kill_never_leaves_a_roll_without_its_child(step: int) -> None:
+    """Recovery relies on that. The follower writes two rolls and then truncates them."""
+    rig = Rig()
+    rolls = [Entry(1, index, NORMAL, encode_roll(Roll(index, 1))) for index in (2, 3)]
+    entries = [Entry(1, 1, MEMBERSHIP, b"second"), *rolls, batch_entry(1, 4, 0, 0)]
+    rig.disk.stop_after(step)
+    with suppress(PowerCut):
+        rig.replica.write(None, entries)
+        rig.replica.write(2, [])
+    found = read_all(open_one(rig.disk.kill(), SimScheduler(), has_all_writes=True))
+    assert found == entries[: len(found)]
 
 
 def test_checkpoint_covers_only_committed_entries() -> None:
