@@ -22,7 +22,8 @@ def when_serving(node: ClusterNode, done: Callable[[], None]) -> None:
             and node.node.controller
             and node.view.shard_count
             and node.replica_manager.leads_all
-            and node.shards.has_loaded_readable
+            # Loading a shard writes to it. On a full disk, topics must be deleted first.
+            and (node.shards.has_loaded_readable or node.replica_manager.disk_guard.is_full)
         ):
             await sleep(scheduler, POLL_MS)
         # An interrupted split or merge would make clients retry. On a failing disk it may never finish.

@@ -69,6 +69,7 @@ def serve(**options: Any) -> None:
     from broker.metadata.fatal import Fatal
     from broker.monitoring.logs import configure_logging
     from broker.replicas.raft.raft_log import CorruptRaftLog
+    from storage.io.disk_guard import NO_SPACE
     from storage.io.real_disk import LockHeld
     from storage.segment.format import CorruptLog
     from txn.store import MetaStoreError
@@ -91,6 +92,11 @@ def serve(**options: Any) -> None:
         # Recovery found damage while it scanned a log for transactions.
         raise click.ClickException(f"{config.data}: {error.message}") from error
     except OSError as error:
+        if error.errno in NO_SPACE:
+            raise click.ClickException(
+                f"{config.data}: the disk is full ({error.strerror}). Free some space outside this directory, or "
+                "enlarge the volume, and start again. Do not delete sealog's files"
+            ) from error
         raise click.ClickException(str(error)) from error
     finally:
         gc.enable()

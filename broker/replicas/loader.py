@@ -22,7 +22,7 @@ from raftish.host.interfaces import Done
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.disk_guard import DiskGuard
+from storage.io.disk_guard import NO_SPACE, DiskGuard
 from storage.log.replicated import ancestry
 from storage.log.replicated.ancestry import Ancestry, is_whole
 from storage.log.replicated.install_snapshot import is_taking_over
@@ -238,6 +238,11 @@ class ReplicaLoader:
             raise  # Files of a newer format are not damaged, and must not be replaced.
         except CorruptLog as damage:
             self._on_damage(hosted, damage)
+        except OSError as error:
+            # The node must start without this replica, so that an operator can delete topics.
+            if error.errno not in NO_SPACE:
+                raise
+            self._on_created(hosted, None, error)
         else:
             self._join_if_complete(hosted, replica)
 
@@ -312,7 +317,7 @@ class ReplicaLoader:
     def _on_created(self, hosted: HostedReplica, replica: RangeReplica | None, error: OSError | None) -> None:
         if replica is None:
             if error is not None:
-                log.error("cannot create the replica in %s, will retry: %s", directory(hosted.number), error)
+                log.error("cannot open the replica in %s, will retry: %s", directory(hosted.number), error)
                 self._owner.disk_guard.note_error(error)
                 self._scheduler.call_later(CREATE_AGAIN_MS, self._owner.create_again, hosted)
             hosted.move(Stage.FAILED)

@@ -334,7 +334,7 @@ class ReplicaManager:
         return not (type(message) is SnapshotRequest and self.disk_guard.is_full and _is_range(group))
 
     def create_again(self, hosted: HostedReplica) -> None:
-        """Repeat the creation of a replica after a disk error, as soon as the disk has room."""
+        """Repeat the creation or opening of a replica after a disk error, as soon as the disk has room."""
         if self._is_closed or hosted.stage is not Stage.FAILED or self._node_id not in hosted.record.holders:
             return
         if self.disk_guard.is_full:

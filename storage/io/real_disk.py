@@ -262,8 +262,9 @@ class RealDisk:
         except BaseException:
             os.close(fd)
             raise
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        # The id serves only the message above, so a full disk must not keep the process from starting.
+        with contextlib.suppress(OSError):
+            os.ftruncate(fd, os.pwrite(fd, f"{os.getpid()}\n".encode(), 0))
         return Lock(fd)
 
     def close(self) -> None:

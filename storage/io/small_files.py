@@ -39,6 +39,12 @@ def rewrite(file: File, start: int, end: int) -> None:
     file.flush()
 
 
+def overwrite(file: File, data: bytes) -> None:
+    """Replace the content of a small file in place, which needs no free space. A crash may leave a mix of both."""
+    file.pwritev((data,), 0)
+    file.truncate(len(data))
+
+
 def create_anew(disk: Disk, path: str) -> File:
     """Create an empty file, in place of one that an interrupted write has left."""
     if disk.exists(path):

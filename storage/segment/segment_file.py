@@ -15,6 +15,7 @@ from crc32c import crc32c
 
 from storage.io import small_files
 from storage.io.disk import Disk, File, join
+from storage.io.disk_guard import NO_SPACE
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     GUARDED_BYTES,
@@ -365,6 +366,16 @@ class Segment:
         self.file().allocate(self.allocated, step)
         self.allocated += step
 
+    def reserve_at_least(self, needed: int, config: LogConfig) -> None:
+        """Like `reserve`, but settle for `needed` bytes if the disk has no room for a whole step."""
+        try:
+            self.reserve(needed, config)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            self.file().allocate(self.allocated, needed - self.allocated)
+            self.allocated = needed
+
     def cut(self, position: int, config: LogConfig) -> None:
         """Truncate the file at `position` and block until that is durable. Raises OSError.
 
@@ -373,7 +384,7 @@ class Segment:
         file = self.file()
         file.truncate(position)
         self.allocated = self.end = position
-        self.reserve(position + 1, config)
+        self.reserve_at_least(position + 1, config)
         file.flush()
         self.durable_end = min(self.durable_end, position)
 

@@ -8,6 +8,7 @@ from typing import Final
 from broker.metadata.data_directory import BOOT_ID
 from broker.replicas.raft.hard_states import HardStateTable
 from storage.io.disk import Disk
+from storage.io.small_files import overwrite
 
 _CLEAN_STOP: Final = b"stopped cleanly"
 """Takes the place of the boot id while no write depends on a kernel's page cache."""
@@ -32,8 +33,7 @@ def mark_suspect_after_reboot(disk: Disk, hard_states: HardStateTable, boot_id: 
                 hard_states.write(group, hard_states.state(group).marked_suspect())
             hard_states.flush()
         if found != current:
-            file.truncate(0)
-            file.pwritev([current], 0)
+            overwrite(file, current)
         # A power cut must not bring back the mark of a clean stop, which a killed process may have left on the device.
         file.flush()
 
@@ -42,7 +42,6 @@ def mark_clean_stop(disk: Disk, hard_states: HardStateTable) -> None:
     """Record that all logs are flushed and closed, so that a reboot loses nothing. Blocks. Raises OSError."""
     hard_states.flush()
     with closing(disk.open(BOOT_ID)) as file:
-        file.truncate(0)
-        file.pwritev([_CLEAN_STOP], 0)
+        overwrite(file, _CLEAN_STOP)
         file.flush()
     disk.flush_dir(BOOT_ID.rpartition("/")[0])

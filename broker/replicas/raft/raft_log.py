@@ -130,11 +130,14 @@ class FileLog:
                 f"{self._parts[-1].path}: its entries {self.last_index + 1} to {self._mark.index} are damaged or gone"
             )
         last = self._parts[-1]
+        is_torn = _has_more(last.file, last.end)
         if readonly:
-            self.torn = (last.path, last.end) if _has_more(last.file, last.end) else None
+            self.torn = (last.path, last.end) if is_torn else None
         else:
-            last.file.truncate(last.end)
-            last.allocated = last.end
+            # An intact log keeps its preallocated space, so that it can be written on a full disk.
+            if is_torn:
+                last.file.truncate(last.end)
+                last.allocated = last.end
             rewrite(last.file, last.end_of(max(self._mark.index, last.first - 1)), last.end)
 
     # Reading: `LogView`.

@@ -155,13 +155,14 @@ class ChainWriter(RangeChain, ABC):
 
     def _grow(self, needed: int, *, replicating: bool = False, is_internal: bool = False) -> None:
         """Reserve `needed` bytes in the active segment, if the disk guard allows it. Raises OSError."""
-        reserve = partial(self._active.reserve, needed, self.config)
+        active = self._active
+        is_internal |= self.config.is_internal
+        reserve = partial(active.reserve_at_least if is_internal else active.reserve, needed, self.config)
         guard = self._hooks.disk_guard
         if guard is None:
             reserve()
         else:
-            size_bytes = self._active.growth(needed, self.config)
-            is_internal |= self.config.is_internal
+            size_bytes = active.growth(needed, self.config)
             guard.grow(size_bytes, reserve, replicating=replicating, is_internal=is_internal)
 
     def _write_entries(self, entries: Sequence[Unwritten], term: int) -> None:
@@ -191,7 +192,7 @@ class ChainWriter(RangeChain, ABC):
         self._written_index = numbering.last_index = index
         segment.entries += len(entries)
         if position > segment.allocated:
-            segment.reserve(position, self.config)
+            segment.reserve_at_least(position, self.config)
         if position - start < JOIN_BELOW_BYTES * len(buffers):
             buffers = [b"".join(buffers)]
         self._log_lsn += self._file.append(buffers, start)

@@ -289,6 +289,14 @@ def test_lock_names_its_holder(disk: RealDisk, tmp_path: Path, loop: Loop) -> No
     disk.lock("LOCK").release()
 
 
+def test_lock_needs_no_free_space(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(os, "pwrite", full)
+    disk.lock("LOCK").release()
+
+
 def test_lock_is_released_when_its_process_ends(disk: RealDisk, tmp_path: Path) -> None:
     code = (
         "import sys, time; from storage.io.real_disk import RealDisk\n"
