@@ -122,6 +122,7 @@ def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:
     )
     yield "WHAT MAY BE LOST: every acknowledged record, commit and abort that is not in this node's logs."
     yield "  Committed transactions may become aborted, and offsets will be reused."
+    yield "  Consumer offsets are kept, and may lie beyond the end of a log. Check them with `sealog group describe`."
     yield "  A transaction may be partly visible if its coordinator's log is lost, or trimmed beyond its record."
     yield "  Entries in this node's logs that were never acknowledged become committed."
     yield f"Nodes {others} must NEVER start again with their old data directories: they could form a second cluster."

@@ -17,7 +17,9 @@ from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
     nothing_is_lost,
+    topic_ranges,
 )
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lags
 from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, all_seen, read_committed
 from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member, committed
@@ -429,6 +431,51 @@ def test_offsets_of_a_deleted_topic_are_removed_from_the_store():
     assert shard.store.count(keys.GROUPS) == 1
     cluster.ask(node, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
     cluster.run_until(lambda: not cluster.shard_of("g").store.count(keys.GROUPS), max_ms=5_000)
+
+
+def test_offset_that_commits_after_its_topic_was_recreated_is_invisible_and_removed():
+    scene = Scene(offsets_retention_check_interval_ms=5_000)
+    cluster = scene.cluster
+    assert scene.send(3) is OK
+    cluster.ask(cluster.controller().node_id, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
+    cluster.create_topic("t", 2)
+    assert scene.end()
+    scene.wait_until_clean()
+    assert cluster.shard_of(scene.group).store.count(keys.GROUPS) == 1
+    assert scene.fetch() == -1
+    assert not scene.ask_group(ApiKey.OFFSET_FETCH, 7, topics=None, require_stable=True).topics
+    assert not cluster.ask(scene.node_of(scene.group), ApiKey.LIST_GROUPS, 3).groups
+    cluster.run_until(lambda: not cluster.shard_of(scene.group).store.count(keys.GROUPS), max_ms=6_000)
+
+
+def test_unsafe_recovery_keeps_an_offset_beyond_the_log_end_and_consumers_can_detect_that():
+    """As after an unclean leader election in Kafka (KIP-320)."""
+    scene = Scene()
+    cluster = scene.cluster
+    leader, epoch = cluster.leader("t", 0)
+    left = (leader + 1) % 3
+    scene.write(b"kept")
+    assert scene.end()
+    cluster.whole()
+    lags(cluster, left, set(topic_ranges(cluster.members[left])))
+    scene.write(b"lost")
+    assert scene.end()
+    scene.commit_plainly(2)
+    cluster.advance(500)
+    cluster.lost = nothing_is_lost
+    go_on_alone(cluster, left)
+    assert scene.fetch() == 2
+    assert scene.visible() == [b"kept"]
+    assert cluster.fetch(left, "t", 0, 2).error_code is ErrorCode.offset_out_of_range
+    wanted = {"partition": 0, "current_leader_epoch": -1, "leader_epoch": epoch}
+    answer = cluster.ask(
+        left,
+        ApiKey.OFFSET_FOR_LEADER_EPOCH,
+        3,
+        replica_id=-1,
+        topics=({"topic": "t", "partitions": (wanted,)},),
+    )
+    assert answer.topics[0].partitions[0].end_offset == 1
 
 
 @pytest.mark.parametrize("cut", ["sink", "group", "all"])
