@@ -8,11 +8,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from broker.app.fenced_nodes import FencedNodes
+from broker.app.leaderships import Leaderships
 from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
 from broker.metadata.data_directory import METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeStopping, PeerAddresses
+from broker.metadata.node_registry import is_removed
+from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.manager import ReplicaManager
@@ -22,6 +24,7 @@ from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, Addr
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.core.membership import Membership
+from raftish.core.messages import Message, PreVoteRequest, VoteRequest
 from raftish.host.group import Group
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
@@ -37,12 +40,14 @@ LISTEN_MS: Final = 4_000
 """How long a node with `--peers` that seems to be alone waits for other nodes. They reconnect within three seconds."""
 FULL_ANNOUNCEMENT_TICKS: Final = 10
 """Once in this many heartbeat intervals, nodes compare their range leaders, and peer addresses are repeated."""
+CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 
 
 class LocalNode(Protocol):
     """What the membership needs from the `ClusterNode`."""
 
     rpc: RpcEndpoint
+    leaderships: Leaderships
     metadata: MetadataGroup
     rebuilds: RebuildDriver
     replica_manager: ReplicaManager
@@ -126,6 +131,7 @@ class ClusterMembership:
         self.join.peer_directory = self.directory
         self.directory.hints = self.join.addresses
         node.rpc.on(NodeHeartbeat, self._on_heartbeat)
+        node.rpc.on(NodeRemoved, self._on_node_removed)
 
     # Joining.
 
@@ -208,6 +214,9 @@ class ClusterMembership:
     def voters(self) -> Collection[int]:
         return self.group.raft.membership.voters if self.group is not None else ()
 
+    def controller_id(self) -> int | None:
+        return self.group.leader if self.group is not None else None
+
     def live_nodes(self) -> set[int]:
         """Return this node and the nodes with a recent heartbeat, except those that are stopping."""
         return {self._node_id, *self.directory.recently_seen()} - self.directory.stopped
@@ -260,6 +269,17 @@ class ClusterMembership:
         is_checked = self.generations.is_checked_by(peer) or self.directory.is_empty(peer)
         return is_checked and self.accepts(peer)
 
+    def is_removed_candidate(self, number: int, message: Message) -> bool:
+        """A removed node may hold a range log with an old membership. See `broker.metadata.moves`."""
+        return number != METADATA_GROUP and is_removed(self._node.metadata.view, message.source)
+
+    def _on_node_removed(self, peer: int, message: NodeRemoved) -> None:
+        if self.is_stopping or self.group is None or message.index <= self.group.raft.memberships.index:
+            return
+        self.is_stopping = True
+        self._node.leaderships.close()
+        self.join.on_removed()
+
     def _on_heartbeat(self, peer: int, heartbeat: NodeHeartbeat) -> None:
         self.directory.on_heartbeat(peer, heartbeat)
         try:
@@ -292,7 +312,7 @@ class ClusterMembership:
         self._ticks += 1
         node = self._node
         # Without a metadata leader, a founder may still be waiting for this node's directory id.
-        has_no_leader = self.group is None or self.group.leader is None
+        has_no_leader = self.controller_id() is None
         messages = self.join.announcements(
             repeat_bootstrap=self._ticks % FULL_ANNOUNCEMENT_TICKS == 1 or has_no_leader
         )

@@ -15,7 +15,7 @@ from typing import Final
 from uuid import UUID
 
 from broker.api.forwarding import Relay
-from broker.app.cluster_membership import ClusterMembership
+from broker.app.cluster_membership import CANDIDACIES, ClusterMembership
 from broker.app.leaderships import Leaderships
 from broker.app.lost_state import LostState
 from broker.app.request_router import RequestRouter
@@ -39,10 +39,8 @@ from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
-from broker.metadata.node_registry import is_removed
 from broker.metadata.records import RangeRecord
 from broker.net.fetch_session_cache import FetchSessionCache
-from broker.peers.membership import NodeRemoved
 from broker.peers.ranges import ReplicaDropped
 from broker.replicas.integrity.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.integrity.rebuild import RebuildDriver
@@ -70,11 +68,11 @@ from broker.security.access import AccessControl
 from broker.tiering.interfaces import Workers
 from broker.tiering.service import Tiering
 from raftish.core.config import Config
-from raftish.core.messages import Message, PeerPayload, PreVoteRequest, VoteRequest
+from raftish.core.messages import Message, PeerPayload
 from raftish.host.host import Host
 from raftish.net.datagram import Beat
 from raftish.net.envelope import PeerMessage
-from raftish.tasks import TaskScope, completion, next_iteration, sleep
+from raftish.tasks import Signal, TaskScope, completion, next_iteration, sleep
 from storage.cleanup.compaction_job import Worker
 from storage.io.clock import Paced, Scheduler
 from storage.io.disk import Disk
@@ -85,13 +83,11 @@ from txn.store import MetaStore, Options, StoreFailed
 log = logging.getLogger("sealog")
 
 RECONCILE_MS: Final = 10
-"""The minimum interval at which changes of records and leaders wake the controller."""
+"""The minimum interval at which changes of records, leaders and replicas wake the controller and `wait_until`."""
 CHECKPOINT_WAIT_HEARTBEATS: Final = 3
 """How long a stopping node waits for its logs to be committed, so that it can write their checkpoints."""
-POLL_MS: Final = 1
 SINGLE_BROKER_LOG: Final = LogLimits(part_bytes=4 << 20, keep_bytes=0)
 """Without followers, the metadata log is needed only after its snapshot. A start reads all of it."""
-_CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 
 
 class ClusterNode:
@@ -142,6 +138,8 @@ class ClusterNode:
         self._new_uuid = new_uuid
         self.fatal = fatal
         self.tasks = TaskScope()
+        self._changed = Signal()
+        self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
         may_rebuild = config.repair_damaged_replicas and bool(peers)
         process_id = new_uuid().int >> 76
         self.rpc = peer_endpoint(node_id, network, scheduler, first_call_id=process_id)
@@ -192,7 +190,9 @@ class ClusterNode:
             )
         if not peers and disk.list("ranges") and not self.metadata.log.last_index:
             raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
-        self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self._controller_id)
+        self.metadata_barrier = MetadataBarrier(
+            scheduler, self.rpc, self.metadata, self.membership.controller_id
+        )
         self.leaders = Leaders()
         self.topics: RangeTopics = RangeTopics(config, lambda group: self.replica_manager.replica_of(group))
         self.replica_manager: ReplicaManager = ReplicaManager(
@@ -209,6 +209,7 @@ class ClusterNode:
                 on_sealed=self._on_sealed,
                 on_leader=self._leader_changed,
                 on_end=self._on_range_retired,
+                on_change=self._reconciles.wake,
             ),
             fatal=fatal,
             rpc=self.rpc,
@@ -254,6 +255,7 @@ class ClusterNode:
                 loss_term=self.view.loss_term,
                 metadata_index=lambda: self.metadata.replicated.applied_lsn,
                 await_metadata=self._await_metadata,
+                on_load_ended=self._reconciles.wake,
             ),
         )
         self.transactions = TransactionServices(
@@ -265,7 +267,6 @@ class ClusterNode:
             self.metadata_barrier,
         )
         SealHandler(scheduler, self.replica_manager, self.rpc, self.tasks)
-        self._reconciles = Paced(scheduler, RECONCILE_MS, self._reconcile)
         self.cleanup: ReplicaCleanup = ReplicaCleanup(
             disk,
             scheduler,
@@ -280,7 +281,7 @@ class ClusterNode:
             self.log_starts,
             cluster_id=self.cluster_id,
             send=self._send_to_controller,
-            controller_store=self._controller_store,
+            controller_store=lambda: self.node.controller.store if self.node.controller is not None else None,
         )
         self.tiering = Tiering(engine, remote_workers, scheduler, config, new_uuid)
         self.topics.on_grown = self.tiering.catalog.attach
@@ -360,7 +361,7 @@ class ClusterNode:
             producer_ids=ProducerIds(
                 scheduler,
                 self.rpc,
-                self._controller_id,
+                self.membership.controller_id,
                 max_per_owner=config.limits.producer_ids_per_principal,
             ),
             shard_of=self.shards.number_of,
@@ -394,7 +395,6 @@ class ClusterNode:
             on_topics_deleted=self.membership.announce_deletion,
             on_settled=self._reconciles.wake,
         )
-        self.rpc.on(NodeRemoved, self._on_node_removed)
         serve_peer_requests(self.rpc, lambda: self.node.controller)
 
     def start(self) -> None:
@@ -433,6 +433,7 @@ class ClusterNode:
         self.node.on_caught_up()
         self.access.caught_up()
         self.replica_manager.on_caught_up()
+        self._reconciles.wake()
         self._on_tick()
         try:
             await self._lost_state.on_replicas_known()
@@ -446,8 +447,7 @@ class ClusterNode:
 
     async def _await_metadata(self, index: int) -> None:
         """See `ShardHost.await_metadata`. After an unsafe recovery, the metadata may never reach `index`."""
-        while not self.node.has_caught_up:
-            await sleep(self._scheduler, POLL_MS)
+        await self.wait_until(lambda: self.node.has_caught_up)
         if self.metadata.replicated.applied_lsn < index:
             await self.metadata_barrier.catch_up()
         # The watches must first deliver the records that were just applied.
@@ -468,7 +468,14 @@ class ClusterNode:
 
     # Events from records and replicas.
 
+    async def wait_until(self, condition: Callable[[], object]) -> None:
+        """Return when `condition` holds. Whatever can make it true must wake `_reconciles`."""
+        while not condition():
+            await self._changed.wait()
+
     def _on_tick(self) -> None:
+        # No event reports that the metadata store takes writes again after a failed leadership transfer.
+        self._scheduler.call_soon(self._changed.notify)
         # Deferred, so that the watches first deliver all records up to this index.
         self._scheduler.call_soon(
             self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
@@ -478,6 +485,7 @@ class ClusterNode:
             self.cleanup.hurry_retention()
 
     def _while_disk_is_full(self) -> None:
+        self._reconciles.wake()
         self.leaderships.give_up_ranges()
         self.cleanup.hurry_retention()
 
@@ -490,6 +498,7 @@ class ClusterNode:
         if self.node.controller is not None:
             self.node.controller.topics.reconcile()
             self.node.controller.layouts.reconcile()
+        self._changed.notify()
 
     def _find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
         if record.holds_shards:
@@ -524,16 +533,10 @@ class ClusterNode:
         self.log_starts.progressed(group)
         self.topics.progressed(group, partitions)
 
-    def _controller_id(self) -> int | None:
-        return self.membership.group.leader if self.membership.group is not None else None
-
     def _send_to_controller(self, message: PeerMessage) -> None:
         controller = self.view.controller()
         if controller != NO_NODE:
             self.rpc.send(controller, message)
-
-    def _controller_store(self) -> MetaStore | None:
-        return self.node.controller.store if self.node.controller is not None else None
 
     def _leader_changed(self, group: int) -> None:
         self._probe.elections["range"] += self.view.leader_of(group) == self.node_id
@@ -558,8 +561,7 @@ class ClusterNode:
 
     async def _become_controller(self, store: MetaStore, term: int, tasks: TermTasks) -> None:
         # The controller decides by this node's view of the topics and ranges, so that must be complete.
-        while not (self.topics.knows_all(store) and store.takes()):
-            await sleep(tasks, POLL_MS)
+        await self.wait_until(lambda: self.topics.knows_all(store) and store.takes())
         try:
             controller = self._create_controller(store, term, tasks)
             await completion(partial(store.when_durable, store.lsn))
@@ -568,6 +570,7 @@ class ClusterNode:
             self._follow()
             return
         self.node.serve_as(controller, self.metadata.begin_confirmation)
+        self._reconciles.wake()
         if self.view.has_peers:
             MemberChanges(
                 self.rpc,
@@ -614,15 +617,13 @@ class ClusterNode:
             self.membership.receive(message.source, message.payload)
         elif (
             self.membership.accepts_raft(message.source)
-            and not (isinstance(message, _CANDIDACIES) and self._is_removed_candidate(number, message))
+            and not (
+                isinstance(message, CANDIDACIES) and self.membership.is_removed_candidate(number, message)
+            )
             and self.replica_manager.has_room_for(number, message)
         ):
             self.membership.generations.is_active = True
             self.host.received(number, message)
-
-    def _is_removed_candidate(self, number: int, message: Message) -> bool:
-        """A removed node may hold a range log with an old membership. See `broker.metadata.moves`."""
-        return number != METADATA_GROUP and is_removed(self.metadata.view, message.source)
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if self.membership.accepts_raft(peer):
@@ -650,14 +651,6 @@ class ClusterNode:
         )
 
     # Stopping.
-
-    def _on_node_removed(self, peer: int, message: NodeRemoved) -> None:
-        group = self.membership.group
-        if self.membership.is_stopping or group is None or message.index <= group.raft.memberships.index:
-            return
-        self.membership.is_stopping = True
-        self.leaderships.close()
-        self.membership.join.on_removed()
 
     def transfer_all_leaderships(self, done: Callable[[], object]) -> None:
         """Transfer all leaderships so that clients need not wait for elections. The node never campaigns again."""

@@ -48,6 +48,8 @@ class ShardHost:
     """Returns how far this node has applied the cluster metadata."""
     await_metadata: Callable[[int], Awaitable[None]]
     """Returns when this node knows all that a node knew at the given metadata index."""
+    on_load_ended: Callable[[], None]
+    """Called when a shard begins to serve or turns out to be unreadable."""
 
 
 class RangeTerm:
@@ -131,6 +133,7 @@ class RangeTerm:
             except KafkaError as error:
                 log.error("cannot load coordinator shard %d: %s", number, error)
                 self.unreadable.add(number)
+                self._host.on_load_ended()
                 self._tasks.call_later(RELOAD_MS, self._enqueue, number)
                 continue
             self.unreadable.discard(number)
@@ -187,6 +190,7 @@ class RangeTerm:
             if error is None and not self._tasks.is_over:
                 self.loading.discard(number)
                 self._on_serving(shard)
+                self._host.on_load_ended()
 
         store.when_durable(shard.loaded_lsn, committed)
         return True

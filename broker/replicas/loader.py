@@ -47,7 +47,7 @@ PREFERRED_LEADER_TIMEOUTS: Final = 3
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaEvents:
-    """How the rest of the node learns about its replicas. The first argument is always the Raft group id."""
+    """How the rest of the node learns about its replicas. The first argument is the Raft group id."""
 
     on_open: Callable[[int], None]
     """The replica can serve. Called again after a snapshot has replaced it."""
@@ -61,6 +61,8 @@ class ReplicaEvents:
     """The leader or the term has changed."""
     on_end: Callable[[int], None]
     """A split or merge has ended the range's log."""
+    on_change: Callable[[], None]
+    """`ReplicaManager.has_started` or `leads_all` may have changed."""
 
 
 class ReplicaOwner(Protocol):
@@ -443,6 +445,7 @@ class ReplicaLoader:
             on_failed=failed,
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
+            on_committed_in_term=self._events.on_change,
             on_rolled=lambda: self._scheduler.call_soon(self._rolled, hosted),
         )
 

@@ -190,6 +190,7 @@ class ReplicaManager:
 
     def _on_replica_changed(self, group: int) -> None:
         self.changes.note(group)
+        self._events.on_change()
         if group in self.hosted and self.hosted[group].is_faulty:
             self.on_fault()
 
@@ -301,6 +302,7 @@ class ReplicaManager:
     def _wake(self) -> None:
         if not self._queue:
             self.has_started |= self._has_passed_barrier
+            self._events.on_change()
         elif not self._is_open_due:
             self._is_open_due = True
             self._hard_states.when_all_durable(self._open_next)

@@ -38,6 +38,8 @@ class RangeHooks(NamedTuple):
     """Called on every replica when a roll entry commits. May repeat after a restart."""
     disk_guard: DiskGuard | None = None
     """Limits the growth of the active segment."""
+    on_committed_in_term: Callable[[], None] | None = None
+    """Called when a leader has committed the first entry of its term."""
 
 
 class Appended(Struct, frozen=True):

@@ -14,13 +14,14 @@ from typing_extensions import Buffer
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.exchange import Exchange
 from broker.replicas.view import RangesView
+from raftish.tasks import Future, completion
 from storage.io.clock import Scheduler
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.payloads import LossTerms
 from txn.core.identities import MAX_NAME_BYTES, wrong_producer
 from txn.keys import TxnKey
 from txn.messages import Scope
-from txn.participant.participant import Inquiry, Participant, Producer, Writer, Written
+from txn.participant.participant import Participant, Producer, Writer, Written
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.records.walker import transactional_producer
@@ -136,14 +137,14 @@ class RangeParticipants:
         if error is None and replica.transactions.unresolved():
             self.get(group)
 
-    def settle_all(self) -> list[Inquiry]:
+    def settle_all(self) -> list[Future[None]]:
         """Ask about every unresolved transaction of the ranges that this node leads. See `Participant.settle`."""
         inquiries = []
         for group in list(self._topics.ranges):
             replica = self._topics.replica_of(group)
             unresolved = list(replica.transactions.unresolved()) if replica is not None else []
             if unresolved and (participant := self.get(group)) is not None:
-                inquiries.append(participant.settle(unresolved, lambda: None))
+                inquiries.append(completion(partial(participant.settle, unresolved)))
         return inquiries
 
     def close(self) -> None:

@@ -696,6 +696,8 @@ class RangeReplica(ChainWriter):
                 self._seal_next()
         if self.leads and not self.has_committed_in_term:
             self.has_committed_in_term = self.term_at(index) == self.term
+            if self.has_committed_in_term and self._hooks.on_committed_in_term is not None:
+                self._hooks.on_committed_in_term()
         if self._captured_index:
             self._write_checkpoint()
         if transactions.released:

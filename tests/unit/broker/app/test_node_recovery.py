@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import pytest
 
+from broker.app.cluster_node import ClusterNode
 from tests.support.campaigns import combinations
 from tests.support.sim.admin import send
 from tests.support.sim.groups import Member
@@ -407,3 +408,20 @@ def test_foreign_data_directory_is_rejected() -> None:
     stranger.replace("precious.txt", b"x")
     with pytest.raises(ForeignDataDirectory, match="precious"):
         claim(stranger, 1)
+
+
+def test_a_start_on_a_slow_disk_waits_for_events_instead_of_polling(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = SimNode(flush_delay_ms=200)
+    create_topic(world.client(), "t")
+    producer = Producer(world.client(), "x")
+    assert producer.init() is ErrorCode.none
+    assert producer.send("t", {0: [b"open"]}) == {0: ErrorCode.none}
+    checks: list[None] = []
+    has_started = ClusterNode.has_started.fget
+    monkeypatch.setattr(
+        ClusterNode, "has_started", property(lambda node: checks.append(None) or has_started(node))
+    )
+    began_ms = world.scheduler.now_ms()
+    world.cut_power()
+    assert world.scheduler.now_ms() - began_ms > 400
+    assert len(checks) < 30
