@@ -106,6 +106,7 @@ class Raft:
         is_new: bool = False,
         may_campaign: bool = True,
         liveness: NodeLiveness | None = None,
+        stopped_since_ms: float | None = None,
     ) -> None:
         """Restore a replica from its durable state.
 
@@ -118,6 +119,7 @@ class Raft:
             is_new: The replica is still in the group's initial, leaderless term, so it may vote without waiting.
             may_campaign: Whether the replica may campaign when its log lists it as a voter.
             liveness: The heartbeats of the other nodes. Without it, the group never quiesces.
+            stopped_since_ms: The replica has processed no message after this time. The default is `now_ms`.
         """
         assert not (is_new and hard_state.vote is not None), "a node that has voted is not new"
         self.node_id = node_id
@@ -140,7 +142,10 @@ class Raft:
         self._jitter = jitter
         # A restarted node may have answered a leader just before it stopped, so stickiness applies. A new replica
         # cannot have: it leaves the initial term before it answers any leader.
-        self._leader_contact_ms = NO_CONTACT if is_new else now_ms
+        stopped_ms = now_ms if stopped_since_ms is None else stopped_since_ms
+        self._leader_contact_ms = NO_CONTACT if is_new else stopped_ms
+        self._abstains_from_ms = NO_CONTACT if is_new else now_ms
+        """A suspect replica gives the others their full time to elect a leader, however late it is opened."""
         self._timeout_at_ms = NEVER
         self._granted: set[int] = set()
         self._refused: set[int] = set()
@@ -490,7 +495,8 @@ class Raft:
         # retry after a split vote. The limit is for a voter that grants pre-votes but cannot flush its vote.
         waits = 1 + min(len(self._terms_abstained), MAX_SUSPECT_EXTENSIONS)
         wait_ms = waits * self.config.suspect_timeouts * self.config.election_timeout_ms
-        return self.membership.is_majority(others) and self.now_ms - self._leader_contact_ms < wait_ms
+        waited_ms = self.now_ms - max(self._leader_contact_ms, self._abstains_from_ms)
+        return self.membership.is_majority(others) and waited_ms < wait_ms
 
     def _start_pre_vote(self) -> None:
         self._move(Role.PRE_CANDIDATE)

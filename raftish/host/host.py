@@ -19,7 +19,14 @@ from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
-from raftish.core.messages import NO_ROUND, BarrierResponse, Heartbeat, HeartbeatResponse, Message
+from raftish.core.messages import (
+    NO_ROUND,
+    BarrierResponse,
+    Heartbeat,
+    HeartbeatResponse,
+    Message,
+    PreVoteRequest,
+)
 from raftish.core.raft import Raft
 from raftish.host.elections import ElectionQueue
 from raftish.host.group import Group, GroupFailed
@@ -71,6 +78,10 @@ class Host:
         self._liveness = NodeLiveness(config.election_timeout_ms)
         self._peers: dict[int, None] = {}
         """The nodes that get node heartbeats."""
+        self._early_pre_votes: dict[int, tuple[PreVoteRequest, float]] = {}
+        """For groups that are not open yet: the latest request, and the time by which its sender will repeat it."""
+        self._last_stop_ms = self.now_ms()
+        """When a replica last stopped. Those of an earlier process stopped before this one started."""
         self._last_beat = 0.0
         self._node_heartbeat_is_due = False
         self._processing_is_due = False
@@ -114,9 +125,14 @@ class Host:
             is_new=is_new,
             may_campaign=may_campaign,
             liveness=self._liveness if may_quiesce else None,
+            stopped_since_ms=self._last_stop_ms,
         )
         group = self.groups[number] = Group(self, number, raft, log, machine)
         self.groups_added += 1
+        early = self._early_pre_votes.pop(number, None)
+        # The driver decides when a new group holds its first election.
+        if early is not None and not is_new:
+            raft.step(early[0], self.now_ms())
         self.wake(group)
         return group
 
@@ -131,6 +147,7 @@ class Host:
         group.fail(GroupFailed("the group was removed from this node"), wake_peers=wake_peers)
 
     def replica_stopped(self, group: Group, *, wake_peers: bool) -> None:
+        self._last_stop_ms = self.now_ms()
         self._ticking.pop(group, None)
         self._rechecks.pop(group, None)
         self.on_activity(group.number)
@@ -158,6 +175,9 @@ class Host:
             is_surplus = type(message) is BarrierResponse and raft.leadership and not raft.leadership.barriers
             if not is_surplus and group not in self._woken:
                 self.wake(group)
+        elif group is None and type(message) is PreVoteRequest and message.target == self.node:
+            # The replica may be about to open, and the candidate would not ask again for up to two timeouts.
+            self._early_pre_votes[number] = message, self.now_ms() + 2 * self._config.election_timeout_ms
 
     def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         now_ms = self.now_ms()
@@ -196,6 +216,9 @@ class Host:
                 self._tell_groups(peer, Raft.node_lost)
 
     def _begin_heartbeat_interval(self, now_ms: float) -> None:
+        for number, (_, until_ms) in list(self._early_pre_votes.items()):
+            if until_ms < now_ms:
+                del self._early_pre_votes[number]
         for peer in list(self._peers):
             if not self._liveness.is_reachable(peer) and not any(self._groups_with(peer)):
                 del self._peers[peer]

@@ -11,7 +11,7 @@ from broker.metadata.records import directory
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, TimeoutNow
 from raftish.core.raft import NotNow
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_link import RAFT, nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     ABORT_AFTER,
@@ -137,6 +137,34 @@ def test_open_transaction_survives_the_power_cut_of_any_one_node(protocol, victi
         scene.cluster.cut_power(getattr(scene, victim))
     assert scene.commit(*PARTITIONS[:3]) is ErrorCode.none
     assert scene.producer.ends == {}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_ranges_elect_without_delay_if_the_controller_fails_while_another_node_starts(seed):
+    """A restarted node opens its replicas when a controller tells it that their records are committed."""
+    scene = Scene(2, seed)
+    cluster = scene.cluster
+    controller = cluster.controller().node_id
+    restarted, survivor = sorted(set(cluster.names) - {controller})
+    cluster.cut_power(restarted)
+    groups = list(cluster.members[survivor].topics.ranges)
+
+    def all_are_led_by(node):
+        return all(cluster.members[node].host.groups[group].raft.is_leader for group in groups)
+
+    while not all_are_led_by(controller):
+        for group in groups:
+            cluster.members[survivor].leaderships.transfer_leadership(group, controller)
+        cluster.advance(50)
+    # The restarted node misses these writes, so only the survivor can win the topic's ranges.
+    scene.producer.run(True)
+    cluster.cut_power(controller)
+    timers_expired_ms = cluster.scheduler.monotonic_ms() + 2 * RAFT.election_timeout_ms
+    cluster.start(restarted, reboot=False)
+    cluster.run_until(lambda: set(groups) <= set(cluster.members[restarted].host.groups))
+    opened_ms = cluster.scheduler.monotonic_ms()
+    cluster.run_until(lambda: all(map(scene.leaders, groups)))
+    assert cluster.scheduler.monotonic_ms() < max(opened_ms, timers_expired_ms) + RAFT.heartbeat_ms
 
 
 def test_offsets_of_an_open_transaction_survive_the_power_cut_of_the_coordinator():
