@@ -242,6 +242,7 @@ class ClusterNode:
             self.leaders,
             named=self.membership.brokers,
             live_nodes=self.membership.live_nodes,
+            is_failing_over=self.host.is_failing_over,
             metadata=lambda: self.membership.group,
             default_replication_factor=config.default_replication_factor,
             has_peers=bool(peers),

@@ -47,6 +47,7 @@ class RangesView:
     Args:
         named: Returns the brokers to list to clients.
         live_nodes: Returns the nodes with a recent heartbeat.
+        is_failing_over: See `Host.is_failing_over`.
         metadata: Returns the metadata Raft group once this node has joined it.
     """
 
@@ -60,6 +61,7 @@ class RangesView:
         *,
         named: Callable[[], Sequence[Broker]],
         live_nodes: Callable[[], Collection[int]],
+        is_failing_over: Callable[[int], bool],
         metadata: Callable[[], Group | None],
         default_replication_factor: int,
         has_peers: bool,
@@ -73,6 +75,7 @@ class RangesView:
         self._leaders = leaders
         self._named = named
         self._live_nodes = live_nodes
+        self.is_failing_over = is_failing_over
         self._metadata = metadata
         self._default_factor = default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())

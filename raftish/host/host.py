@@ -195,6 +195,15 @@ class Host:
 
     # Node heartbeats.
 
+    def is_failing_over(self, peer: int) -> bool:
+        """Whether `peer` has missed several node heartbeats, so recently that its groups may yet elect new leaders.
+
+        Their election timers expire within two timeouts. A peer that is silent for longer and still leads is merely
+        cut off from this node.
+        """
+        silent_ms = self.now_ms() - self._liveness.last_contact_ms.get(peer, -math.inf)
+        return 0.5 <= silent_ms / self._config.election_timeout_ms < 2.5
+
     def _groups_with(self, peer: int) -> Iterator[Group]:
         for group in self.groups.values():
             if group.failure is None and (peer in group.raft.membership or peer == group.raft.leader):

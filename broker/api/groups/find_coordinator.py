@@ -3,6 +3,9 @@
 While none of the requested shards has a known leader, the request waits briefly and then closes the connection. It does
 not get COORDINATOR_NOT_AVAILABLE: after three of those, librdkafka 2.16 ignores its timeouts and waits until a
 connection opens or closes (rdkafka_coord.c).
+
+The request also waits rather than name a leader that has just gone silent. librdkafka asks again only after its next
+attempt to connect to that node, and its reconnect backoff reaches several seconds during one election.
 """
 
 from __future__ import annotations
@@ -28,8 +31,11 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
     is_known = getattr(request, "key_type", GROUP) in (GROUP, TRANSACTION)
     view = node.cluster
     deadline_ms = node.scheduler.monotonic_ms() + WAIT_MS
-    while is_known and keys and not (yield from _any_has_leader(node, keys)):
-        if node.scheduler.monotonic_ms() > deadline_ms:
+    while is_known and keys:
+        is_overdue = node.scheduler.monotonic_ms() > deadline_ms
+        if (yield from _any_has_leader(node, keys, may_be_silent=is_overdue)):
+            break
+        if is_overdue:
             call.disconnect("no leader of the coordinator shard is known")
             return
         yield pause(node.scheduler, RECHECK_MS)
@@ -55,10 +61,11 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         call.answer(**find(request.key))
 
 
-def _any_has_leader(node: NodeContext, keys: tuple[str, ...]) -> Steps[bool]:
+def _any_has_leader(node: NodeContext, keys: tuple[str, ...], *, may_be_silent: bool) -> Steps[bool]:
     brokers = {broker.id for broker in node.cluster.brokers()}
     for key in keys:
-        if node.cluster.coordinator(key) in brokers:
+        leader = node.cluster.coordinator(key)
+        if leader in brokers and (may_be_silent or not node.cluster.is_failing_over(leader)):
             return True
         yield 5
     return False

@@ -13,7 +13,7 @@ from broker.config.topic_names import SHARDS_TOPIC
 from broker.coordinator import manager
 from broker.groups.consumer.embedded import write_assignment
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
+from tests.simulation.cluster.harness.sim_link import RAFT, nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, led_shards, shard_ranges
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, recovery_of
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge, read_committed
@@ -114,6 +114,35 @@ def test_find_coordinator_waits_for_an_election_and_closes_the_connection_withou
     client.send(ApiKey.FIND_COORDINATOR, 3, key_type=0, key="g")
     cluster.advance(find_coordinator.WAIT_MS + 50)
     assert (client.closed, client.answers) == (True, {})
+
+
+@pytest.mark.parametrize("silent_timeouts", [0.6, 1.0])
+def test_find_coordinator_does_not_name_a_silent_node_that_is_about_to_be_replaced(silent_timeouts):
+    cluster = started(coordinator_shards=1)
+    cluster.advance(100)
+    old = cluster.coordinator_of("g").node_id
+    cluster.cut_power(old)
+    cluster.advance(silent_timeouts * RAFT.election_timeout_ms)
+    asked = cluster.members[other_than(cluster, old)]
+    assert asked.view.coordinator("g") == old
+    answer = cluster.client(asked.node_id).ask(ApiKey.FIND_COORDINATOR, 3, key_type=0, key="g")
+    assert (answer.error_code, answer.node_id) == (OK, cluster.coordinator_of("g").node_id)
+
+
+def test_find_coordinator_names_a_silent_node_that_the_others_keep_as_leader(monkeypatch):
+    cluster = started(coordinator_shards=1)
+    cluster.advance(100)
+    leader = cluster.coordinator_of("g").node_id
+    asked = other_than(cluster, leader)
+    cluster.cut |= {(leader, asked)}
+    cluster.advance(RAFT.election_timeout_ms)
+    monkeypatch.setattr(find_coordinator, "WAIT_MS", RAFT.election_timeout_ms // 2)
+    assert cluster.client(asked).ask(ApiKey.FIND_COORDINATOR, 3, key_type=0, key="g").node_id == leader
+    # Once an election would have ended, requests no longer wait.
+    cluster.advance(2 * RAFT.election_timeout_ms)
+    asked_ms = cluster.scheduler.monotonic_ms()
+    answer = cluster.client(asked).ask(ApiKey.FIND_COORDINATOR, 3, key_type=0, key="g")
+    assert (answer.node_id, cluster.scheduler.monotonic_ms()) == (leader, asked_ms)
 
 
 def codes_in(value):

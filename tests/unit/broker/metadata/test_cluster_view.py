@@ -60,6 +60,9 @@ class View:
     def is_any_held(self):
         return False
 
+    def is_failing_over(self, node):
+        return False
+
     def coordinator(self, key):
         return NO_NODE if key == "nowhere" else 2
 
