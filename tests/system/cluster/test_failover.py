@@ -81,6 +81,12 @@ def ranges_led_without(brokers, dead):
     return {one.name: one for one in found.ranges}
 
 
+def has_rejoined(brokers, node):
+    """Ask the node itself, because the others report it as down only after three seconds."""
+    found = status(brokers, node)
+    return found is not None and not any(one.away for one in found.nodes)
+
+
 def kill_each_node_in_turn(directory):
     """Start with the controller. Return a `Failover` for each kill."""
     # The Java driver serves one call at a time, so its producers share one thread.
@@ -105,10 +111,6 @@ def kill_each_node_in_turn(directory):
         def values(*label):
             written.extend(new := [f"{label}-{partition}".encode() for partition in range(PARTITIONS)])
             return new
-
-        def is_whole():
-            found = status(brokers, 0)
-            return found and not any(node.away for node in found.nodes)
 
         controller = brokers.leader()
         for kill in range(KILLS):
@@ -139,7 +141,7 @@ def kill_each_node_in_turn(directory):
             print(f"kill {kill}: {failover}", flush=True)
             failovers.append(failover)
             brokers.launch(node)
-            until(is_whole, f"node {node} did not rejoin")
+            until(partial(has_rejoined, brokers, node), f"node {node} did not rejoin")
         for producer in producers.values():
             producer.close()
         assert sorted(read(clients[0], len(written))) == sorted(written)
