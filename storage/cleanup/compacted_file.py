@@ -52,6 +52,10 @@ def open_segment(disk: Disk, directory: str, one: JobSegment) -> Segment:
         generation=one.generation,
         is_ancestor=one.is_ancestor,
     )
+    if segment.state != "SEALED":
+        # Without its footer the segment has no index, and a join would leave out all its records.
+        segment.close()
+        raise CorruptLog(segment.path, segment.file_size, "the trailer of this sealed segment is damaged")
     if one.is_ancestor:
         segment.keep(one.outcomes)
     return segment

@@ -224,3 +224,20 @@ def test_a_damaged_segment_is_not_replaced_by_a_shorter_one(world: World) -> Non
     if not world.is_cluster:
         (problem,) = world.node(0).cleanup.cleaner.problems
         assert path in problem
+
+
+def test_a_job_does_not_take_a_segment_with_a_damaged_trailer_for_an_empty_one() -> None:
+    """Without its trailer the file looks unsealed, and has no index."""
+    world = World(1)
+    world.create_topic(COMPACT)
+    world.write(0, (b"first", b"must survive"))
+    world.seal()
+    world.advance(3_000)
+    path, disk = world.paths(0)[0], world.disk(0)
+    disk.overwrite(path, disk.content(path).index(b"SEALOGFT"), b"X")
+    world.write(0, (b"second", b"value"))
+    world.seal()
+    world.advance(3_000)
+    assert world.is_on_disk(b"must survive")
+    (problem,) = world.node(0).cleanup.cleaner.problems
+    assert path in problem
