@@ -16,7 +16,10 @@ from crc32c import crc32c
 from typing_extensions import Buffer
 
 from storage.log.range_reader import RangeReader
+from storage.log.reader import StoredBatch
+from storage.segment.format import CorruptLog
 from txn.store import Value
+from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import (
     BATCH_HEADER_SIZE,
     LOG_OVERHEAD,
@@ -25,6 +28,8 @@ from wire.records.batch import (
     NO_PRODUCER_ID,
     NO_SEQUENCE,
     BatchHeader,
+    check_crc,
+    parse_header,
 )
 from wire.records.encoding import write_varint
 
@@ -107,8 +112,25 @@ def last_marks(log: RangeReader, shard: int, *, cached_only: bool = False) -> Sh
 
 def marks_at(log: RangeReader, shard: int, offset: int, *, cached_only: bool = False) -> ShardMarks:
     """Return the marks of a committed record. Raises like `RangeReader.read`."""
-    (batch,) = log.read(shard, offset, limit_offset=offset + 1, max_bytes=1, cached_only=cached_only).batches
+    (batch,) = _read(log, shard, offset, offset + 1, 1, cached_only)
     return decode(batch.data)[0]
+
+
+def _read(
+    log: RangeReader, shard: int, offset: int, end: int, max_bytes: int, cached_only: bool
+) -> Sequence[StoredBatch]:
+    """Read batches and check their CRCs, which `RangeReader.read` leaves to the consumer for recent data."""
+    batches = log.read(shard, offset, limit_offset=end, max_bytes=max_bytes, cached_only=cached_only).batches
+    for batch in batches:
+        try:
+            check_crc(batch.data, parse_header(batch.data))
+        except KafkaError as error:
+            partition = log.partition(shard)
+            segment = partition.indexes[partition.chain_position(batch.last_offset)].segment
+            damage = CorruptLog(segment.path, 0, f"record {batch.last_offset} of shard {shard} is damaged")
+            log.mark_damaged(damage)
+            raise KafkaError(ErrorCode.kafka_storage_error, str(damage)) from error
+    return batches
 
 
 class ShardReplay:
@@ -131,9 +153,7 @@ class ShardReplay:
 
     def step(self, *, cached_only: bool = False) -> None:
         """Replay the next `READ_BYTES`. Raises like `RangeReader.read`, and can then be repeated."""
-        batches = self._log.read(
-            self._shard, self._offset, limit_offset=self._end, max_bytes=READ_BYTES, cached_only=cached_only
-        ).batches
+        batches = _read(self._log, self._shard, self._offset, self._end, READ_BYTES, cached_only)
         values = self.values
         for _, puts, deletes in store_batches(b"".join(decode(one.data)[1] for one in batches)):
             values.update(zip(puts[::2], puts[1::2], strict=True))

@@ -196,6 +196,26 @@ def test_a_leader_does_not_serve_a_damaged_batch_and_is_repaired() -> None:
     assert_repaired(world, RECORDS)
 
 
+def test_a_coordinator_does_not_load_a_damaged_record_from_the_active_segment() -> None:
+    world = cluster()
+    producer_id = world.transaction("victim").producer_id
+    world.advance(500)
+    leader = world.cluster.coordinator_of("victim")
+    node = (leader.node_id + 1) % 3
+    disk = world.disk(node)
+    (hosted,) = (
+        one
+        for one in world.node(node).replica_manager.active()
+        if b"victim" in disk.content(one.replica.active.path)
+    )
+    path = hosted.replica.active.path
+    disk.overwrite(path, disk.content(path).index(b"victim"), b"w")
+    leader.leaderships.transfer_leadership(hosted.number, node)
+    world.advance(3_000)
+    assert world.transaction("victim").producer_id == producer_id
+    assert "__coordinator_shards" in world.node(node).rebuilds.recent_repair
+
+
 def test_the_scrubber_finds_damage_that_nobody_reads_even_on_two_nodes() -> None:
     world = cluster(scrub_bytes_per_second=1 << 20)
     for node, text in ((0, b"value-01"), (1, b"value-02")):
