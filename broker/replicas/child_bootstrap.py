@@ -1,7 +1,7 @@
 """Creates this node's replicas of the child ranges of a split or merge.
 
 A child is built from the local replicas of its parents once their logs have ended and are durable. If a parent is
-not on this node, the inherited segments are copied from another replica of the child instead.
+not on this node or is damaged, the inherited segments are copied from another replica of the child instead.
 
 The child joins its Raft group only when it holds everything that its parents held. Otherwise it could vote for a
 log that lacks acknowledged records.
@@ -67,9 +67,10 @@ class ChildBootstrap:
         self._is_check_due = False
         self._attempts = 0
 
-    def begin(self, child: HostedReplica) -> None:
+    def begin(self, child: HostedReplica, *, from_peer: bool = False) -> None:
+        """Start creating the child. With `from_peer`, the local replicas of its parents are not used."""
         scope = self._tasks[child] = TaskScope()
-        scope.spawn(self._run(child))
+        scope.spawn(self._run(child, from_peer))
         self.check_soon()
 
     def is_waiting(self, child: HostedReplica) -> bool:
@@ -96,20 +97,20 @@ class ChildBootstrap:
         self._is_check_due = False
         self._parents_changed.notify()
 
-    async def _run(self, child: HostedReplica) -> None:
+    async def _run(self, child: HostedReplica, from_peer: bool) -> None:
         error = None
         try:
-            await self._create(child)
+            await self._create(child, from_peer)
         except OSError as failure:
             error = failure
         del self._tasks[child]
         self._writing.discard(child)
         self._created(child, error)
 
-    async def _create(self, child: HostedReplica) -> None:
+    async def _create(self, child: HostedReplica, from_peer: bool) -> None:
         while True:
             await self._parents_changed.wait()
-            if all(map(self._is_local, child.record.parents)):
+            if not from_peer and all(map(self._is_local, child.record.parents)):
                 parents = self._ended_parents(child.record)
                 if parents is not None:
                     await self._write(child, make_child, parents)

@@ -280,10 +280,29 @@ class ReplicaLoader:
         if error is None and self._is_recorded(hosted):
             try:
                 replica = self._open_existing(hosted, is_flushed=True)
-            except (OSError, CorruptLog) as failure:
+            except CorruptLog as damage:
+                self._on_child_damaged(hosted, damage)
+                return
+            except OSError as failure:
                 self._fatal(failure)
                 return
         self._on_created(hosted, replica, error)
+
+    def _on_child_damaged(self, hosted: HostedReplica, damage: CorruptLog) -> None:
+        """A child links its parents' files, and so inherits any damage in them that has not been repaired yet."""
+        record = hosted.record
+        if isinstance(damage, UnknownFormat) or not (self._owner.repairs_damage and record.parents):
+            self._fatal(damage)
+        elif self._node_id not in record.holders:
+            self._give_up(hosted)
+        elif record.replicas == (self._node_id,):
+            hosted.mark_damaged(damage)
+            self._on_created(hosted, None, None)
+        else:
+            log.error(
+                "The new range %s inherits a damaged file and is copied from a peer: %s", hosted.name, damage
+            )
+            self._child_bootstrap.begin(hosted, from_peer=True)
 
     def _give_up(self, hosted: HostedReplica) -> None:
         """Drop a child replica that has no data yet. Its term and vote from an earlier stay on this node are kept."""

@@ -216,6 +216,15 @@ def test_a_coordinator_does_not_load_a_damaged_record_from_the_active_segment() 
     assert "__coordinator_shards" in world.node(node).rebuilds.recent_repair
 
 
+def test_a_split_that_inherits_a_damaged_segment_copies_it_from_a_peer() -> None:
+    world = cluster()
+    node = (world.leaders("t")[0] + 1) % 3
+    flip(world, node, b"SEALOGSG", world.paths(node))
+    world.split(1)
+    assert world.read(0) == RECORDS
+    world.assert_files_are_valid()
+
+
 def test_the_scrubber_finds_damage_that_nobody_reads_even_on_two_nodes() -> None:
     world = cluster(scrub_bytes_per_second=1 << 20)
     for node, text in ((0, b"value-01"), (1, b"value-02")):
