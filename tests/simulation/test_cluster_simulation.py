@@ -6,13 +6,17 @@ More seeds: `./run simulate --nodes 3 --seeds 10000 --jobs 2`.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
+from itertools import count, islice
+from unittest.mock import patch
 
 import pytest
 
+from broker.replicas.integrity.repair import ReplicaRepair
 from tests.simulation.__main__ import command
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
-from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, draw_for
+from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, DAMAGE_KINDS, draw_for
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.profiles import blackout, frozen_leader
 from tests.simulation.engine.simulation import simulate
@@ -34,6 +38,16 @@ HAPPENS = (
     "offsets listed",
     "zombies",
 )
+OPERATIONS = {
+    "membership": (
+        *(f"membership: {step}" for step in ("add", "remove", "remove_failed", "replicate")),
+        "membership changes completed under load",
+        "replicas of topics on added nodes",
+        "replicas of coordinator shards on added nodes",
+    ),
+    "bit rot": (*(f"rebuilt after damaged {kind}" for kind in DAMAGE_KINDS), "data directories replaced"),
+}
+"""What the seeds with each kind of operator must achieve. A step counts once the cluster has completed it."""
 
 
 def run_seed(seed: int, nodes: int) -> Counter[str]:
@@ -60,6 +74,28 @@ def test_no_seed_finds_a_violation(nodes: int) -> None:
         assert seed is not None, f"no seed covers {missing}"
         kinds = sorted({kind for kind in CLUSTER_FAULT_KINDS if f"fault: {kind}" in missing})
         total.update(run_plan(blackout(seed, nodes, kinds)))
+
+
+def seeds_with(operator: str) -> Iterator[int]:
+    """Return the first seeds whose plans for three nodes have this kind of actor."""
+    found = (seed for seed in count() if any(one.kind == operator for one in draw_for(seed, 3).actors))
+    return islice(found, SEARCH_SEEDS)
+
+
+@pytest.mark.parametrize("operator", OPERATIONS)
+def test_nodes_join_and_leave_and_damaged_replicas_are_rebuilt(operator: str) -> None:
+    total: Counter[str] = Counter()
+    for seed in seeds_with(operator):
+        total.update(run_seed(seed, 3))
+        if not (missing := [what for what in OPERATIONS[operator] if not total[what]]):
+            return
+    pytest.fail(f"no seed covers {missing}")
+
+
+def test_damage_that_is_never_repaired_is_found() -> None:
+    with patch.object(ReplicaRepair, "_may_rebuild", return_value=False):
+        results = (simulate(draw_for(seed, 3)) for seed in seeds_with("bit rot"))
+        assert any("damage is not repaired" in one for result in results for one in result.violations)
 
 
 @pytest.mark.parametrize(

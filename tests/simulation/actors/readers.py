@@ -86,6 +86,7 @@ async def read_once(
 ) -> dict[int, Read]:
     """Fetch once and advance `positions`. Return a `Read` for each readable partition. Raises Gone."""
     begun = len(actor.world.events)
+    begun_ms = actor.world.loop.now_ms
     found: dict[int, Read] = {}
     answer = await link.ask(
         ApiKey.FETCH,
@@ -105,7 +106,12 @@ async def read_once(
         try:
             records, position = decode(part.records, first)
         except KafkaError as damaged:
-            actor.world.faults_found.append(f"a reader of {topic}-{partition} got damaged records: {damaged}")
+            if begun_ms <= actor.world.damaged_batches.get(topic, -1):
+                actor.world.count("corruption reported to a consumer")
+            else:
+                actor.world.faults_found.append(
+                    f"a reader of {topic}-{partition} got damaged records: {damaged}"
+                )
             continue
         actor.world.count("records read", len(records))
         actor.world.count("fetches without a last stable offset", part.last_stable_offset < 0)

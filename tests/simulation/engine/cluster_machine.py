@@ -9,7 +9,7 @@ from typing import Any
 from broker.app.cluster_node import ClusterNode
 from broker.config.broker_config import BrokerConfig
 from broker.coordinator.shard import CoordinatorShard
-from broker.metadata.data_directory import claim
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE, claim
 from broker.net.forwarding_client import POLL_S
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.core.config import Config
@@ -19,11 +19,12 @@ from raftish.net.datagram import Beat
 from tests.simulation.cluster.harness.sim_link import RelayedTo
 from tests.simulation.engine.clock import DriftingClock
 from tests.simulation.engine.loop import Process
-from tests.simulation.engine.machine import Machine, Worker
+from tests.simulation.engine.machine import FaultyDisk, Machine, Refused, Worker
 from tests.simulation.engine.peers import Peers
 from txn.store import MetaStore
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
+PEER_PORT = 9093
 
 
 class _ObservedNode(ClusterNode):
@@ -49,18 +50,64 @@ class ClusterMachine(Machine):
         self._on_shard = on_shard
         self._known: set[int] = set()
         self.clock = DriftingClock(self.process)
+        self.configured_peers: Sequence[int] = ()
+        """The nodes in `--peers`."""
+        self.is_leaving = False
+        """An operator is removing the node, so it may exit."""
+        self.damaged_path: str | None = None
+        """The file whose bits were flipped, until the node has repaired it."""
+
+    @property
+    def peer_address(self) -> str:
+        return f"{self.name}:{PEER_PORT}"
 
     # -- lifecycle
+
+    def commission(self, peers: Sequence[int]) -> None:
+        """Have the node started, with itself and `peers` in `--peers`."""
+        self.configured_peers = sorted({self.number, *peers})
+        self.in_service = True
+        self.when_down(self)
+
+    def decommission(self, how: str) -> None:
+        """Crash the node and never start it again."""
+        self.in_service = False
+        self.die(how)
+
+    def start(self) -> None:
+        """Start the node. If it refuses for an expected reason, do what its message tells the operator."""
+        try:
+            super().start()
+        except Refused as refused:
+            if self.is_leaving and self.disk.exists(REMOVED):
+                self.decommission("kill")
+            elif self.damaged_path == HARD_STATES and f"{HARD_STATES} is damaged" in str(refused):
+                self.count("data directories replaced")
+                self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
+                self.die("power")
+            else:
+                raise
+            self.refusal = None
+
+    def _gave_up(self, error: Exception) -> None:
+        if self.is_leaving and str(error) == REMOVED_LINE:
+            self.decommission("kill")
+        elif (path := self.damaged_path) and path.startswith(METADATA_DIRECTORY) and path in str(error):
+            # A running node that reads a damaged metadata entry exits. Its next start rebuilds the metadata.
+            self.die("kill")
+        else:
+            super()._gave_up(error)
 
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
         self.clock = DriftingClock(process)
         self.member = _ObservedNode(
             self.number,
-            {number: (one.name, 9093) for number, one in enumerate(self._peers.machines)},
+            {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers},
             self.disk,
             self.clock,
-            BrokerConfig(node_id=self.number, repair_damaged_replicas=False, **self.settings),
+            # Unless the plan damages files, a repair could only hide a defect.
+            BrokerConfig(node_id=self.number, **{"repair_damaged_replicas": False} | self.settings),
             self,
             self.random.random,
             self._new_uuid,
@@ -94,6 +141,12 @@ class ClusterMachine(Machine):
                 self.member.leaderships.transfer_leadership(
                     group, self.random.randrange(len(self._peers.machines))
                 )
+
+    def roll(self, group: int) -> None:
+        """Seal the range's active segment, if this node leads it."""
+        replica = self.member.replica_manager.replica_of(group)
+        if replica is not None and replica.leads and not replica.is_retiring:
+            replica.roll()
 
     # -- `broker.replicas.raft.peer_directory.Links`
 

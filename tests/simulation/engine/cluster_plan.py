@@ -1,4 +1,7 @@
-"""Draws the plan of a cluster run: a single broker's clients and an `OffsetLister`, a longer run and more faults."""
+"""Draws the plan of a cluster run: a single broker's clients and an `OffsetLister`, a longer run and more faults.
+
+A share of the plans also has membership changes or bit rot. Those use their own random streams.
+"""
 
 from __future__ import annotations
 
@@ -35,10 +38,24 @@ RESTLESS = 0.15
 """The share of plans with constant leadership transfers, whose race windows are otherwise rarely hit."""
 FIRST_DURABLE_SEED = 1_000_000
 """Seeds from here on have durable producers. The seeds below keep their meaning, because tests name some of them."""
+MEMBERSHIP_SHARE = 0.2
+BIT_ROT_SHARE = 0.2
+DAMAGE_KINDS = (*("segment",) * 4, *("shard journal",) * 2, "metadata log", "hard state")
+SLOW_RUN_MS = 3_000
+"""The duration of plans with membership changes or bit rot. Their clients run at half speed, to save time."""
 
 
 def draw_for(seed: int, nodes: int) -> Plan:
     """Return the plan for `seed` on `nodes` nodes. One node means a single broker."""
+    plan = draw_basic(seed, nodes)
+    share = random.Random(f"{seed}/operations").random()
+    if nodes == 1 or share >= MEMBERSHIP_SHARE + BIT_ROT_SHARE:
+        return plan
+    return with_membership_changes(plan) if share < MEMBERSHIP_SHARE else with_bit_rot(plan)
+
+
+def draw_basic(seed: int, nodes: int) -> Plan:
+    """Return the plan of `draw_for` without membership changes and bit rot."""
     plan = draw_plan(seed)
     if seed >= FIRST_DURABLE_SEED:
         plan = with_durable_producers(plan)
@@ -67,6 +84,52 @@ def draw_for(seed: int, nodes: int) -> Plan:
         settings=plan.settings | {"default_replication_factor": rng.choice((3, nodes))},
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         damage=False,
+    )
+
+
+def with_membership_changes(plan: Plan) -> Plan:
+    """Return the cluster plan with an operator who adds and removes nodes. The faults hit the added nodes too."""
+    rng = random.Random(f"{plan.seed}/membership")
+    new, old = plan.nodes, rng.randrange(plan.nodes)
+    add, remove = ["add", new], [rng.choice(("remove", "remove", "remove_failed")), old]
+    grow = [*(["add", node] for node in range(1, plan.nodes)), ["replicate", 3]]
+    steps = rng.choice(
+        ([add], [remove], [add, remove], [add, remove], [remove, add], [add, ["remove", new]], grow, grow)
+    )
+    nodes = plan.nodes + (add in steps)
+    faults = []
+    for fault in plan.faults:
+        arguments = fault.arguments
+        if len(arguments.get("others", ())) == plan.nodes:
+            arguments = arguments | {"others": list(range(nodes))}
+        # Faults of the same time stay on one node, as a partition and its frozen clock must.
+        moves = random.Random(f"{plan.seed}/membership/{fault.at_ms}").random() < 1 / nodes
+        faults.append(replace(fault, arguments=arguments, machine=nodes - 1 if moves else fault.machine))
+    joining = sum(step == "add" for step, _ in steps)
+    operator = ActorSpec("membership", "operator", {"at_ms": rng.randrange(400), "steps": steps})
+    return _with_operator(replace(plan, nodes=nodes, joining=joining, faults=tuple(faults)), operator)
+
+
+def with_bit_rot(plan: Plan) -> Plan:
+    """Return the cluster plan with flipped bits on one node at a time, and with the repair turned on."""
+    settings = {"repair_damaged_replicas": True, "scrub_interval_ms": 1_500}
+    operator = ActorSpec("bit rot", "bit rot", {"every_ms": 300, "kinds": list(DAMAGE_KINDS)})
+    return _with_operator(replace(plan, settings=plan.settings | settings), operator)
+
+
+def _with_operator(plan: Plan, operator: ActorSpec) -> Plan:
+    actors = (
+        replace(one, options=one.options | {"every_ms": 2 * one.options["every_ms"]})
+        if "every_ms" in one.options
+        else one
+        for one in plan.actors
+    )
+    return replace(
+        plan,
+        duration_ms=SLOW_RUN_MS,
+        knobs=plan.knobs | {"short_waits": True},
+        actors=(*actors, operator),
+        faults=tuple(replace(one, at_ms=one.at_ms * SLOW_RUN_MS // plan.duration_ms) for one in plan.faults),
     )
 
 

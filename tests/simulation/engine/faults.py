@@ -37,6 +37,8 @@ class Nemesis:
             self.start(machine)
 
     def start(self, machine: Machine) -> None:
+        if not machine.in_service:
+            return
         self.world.count("starts")
         machine.when_refused = self._refused
         try:
@@ -85,7 +87,7 @@ class Nemesis:
     def _die(self, machine: Machine, how: str, fuse: int) -> None:
         """Crash now, or after `fuse` more callbacks of the broker's process."""
         if not machine.up:
-            if how == "power":
+            if how == "power" and machine.in_service:
                 machine.die("power")
         elif fuse:
             machine.dies_by = how
@@ -153,7 +155,7 @@ class Nemesis:
     # -- clusters
 
     async def _blackout(self, machine: Machine) -> None:
-        for one in self.world.machines:
+        for one in self.world.cluster_nodes() or self.world.machines:
             one.die("power")
 
     async def _pause(self, machine: Machine, for_ms: float) -> None:

@@ -1,4 +1,7 @@
-"""Overrides internal storage sizes, so that rolls, checkpoints and snapshots happen every few records."""
+"""Overrides internal storage sizes, so that rolls, checkpoints and snapshots happen every few records.
+
+The knob `short_waits` also shortens the fixed waits of joins, placement and the scrubber, so that they end under load.
+"""
 
 from __future__ import annotations
 
@@ -7,11 +10,28 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, replace
 from functools import partial
 from typing import Any
+from unittest.mock import patch
 
-from broker.app import cluster_node
+from broker.api.admin import cluster
+from broker.app import cluster_membership, cluster_node
+from broker.controller import member_changes, range_placement, shard_ranges
+from broker.controller.placement_driver import PlacementDriver
+from broker.metadata.placement import Policy
 from broker.metadata.topic import Rules
+from broker.replicas.integrity import scrubber
 from storage.segment.layout import LogConfig
 from txn.store import Options
+
+_POLICY = partial(Policy, leader_cooldown_ms=1_000, return_cooldown_ms=500)
+_SHORT_WAITS = (
+    (cluster_membership, "LISTEN_MS", 100),
+    (member_changes, "RECONCILE_MS", 100),
+    (shard_ranges, "SETTLE_MS", 500),
+    (range_placement, "PlacementDriver", partial(PlacementDriver, interval_ms=300, order_timeout_ms=1_500)),
+    (range_placement, "Policy", _POLICY),
+    (cluster, "Policy", _POLICY),
+    (scrubber, "PAUSE_MS", 300),
+)
 
 
 @contextlib.contextmanager
@@ -21,7 +41,7 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
         name: value for name, value in knobs.items() if name in {one.name for one in fields(LogConfig)}
     }
     of_store = {name: value for name, value in knobs.items() if name in {one.name for one in fields(Options)}}
-    left = set(knobs) - set(of_logs) - set(of_store)
+    left = set(knobs) - set(of_logs) - set(of_store) - {"short_waits"}
     if left:
         # Not an AssertionError, which would count as the detection of a planted fault.
         raise TypeError(f"unknown knobs: {left}")
@@ -29,7 +49,10 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
     cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
     try:
-        yield
+        with contextlib.ExitStack() as patches:
+            for module, name, value in _SHORT_WAITS if knobs.get("short_waits") else ():
+                patches.enter_context(patch.object(module, name, value))
+            yield
     finally:
         Rules.log_config = log_config  # type: ignore[method-assign]
         cluster_node.Options = options  # type: ignore[misc]

@@ -108,7 +108,7 @@ class ClusterLink(Link):
     async def connection(self) -> Connection:
         """Return a connection to any node. Nodes forward requests to the controller."""
         if self._home is None or not self._home.open:
-            self._home = await self._to(self._actor.random.randrange(len(self._actor.world.machines)))
+            self._home = await self._to(self._actor.random.choice(self._actor.world.cluster_nodes()).number)
         return self._home
 
     async def to_leader(self, topic: str, partition: int) -> Connection:

@@ -101,6 +101,8 @@ class Machine:
         self.boots = 0
         self.wall_offset_ms = 0
         self.serving = False
+        self.in_service = True
+        """False before a node is added to its cluster and after it has left. The machine then stays off."""
         self.refusal: str | None = None
         """Why the broker refused to start, if it did."""
         self.dies_by: str = ""

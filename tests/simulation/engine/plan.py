@@ -52,6 +52,12 @@ class Plan:
     """Whether to flip bits in flushed data at the end of the run."""
     nodes: int = 1
     """1 for a single broker, more for a cluster."""
+    joining: int = 0
+    """How many of the `nodes`, counted from the last, stay off until an actor adds them to the cluster."""
+
+    @property
+    def founders(self) -> int:
+        return self.nodes - self.joining
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

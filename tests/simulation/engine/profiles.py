@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from tests.simulation.engine.clock import FROZEN
-from tests.simulation.engine.cluster_plan import cluster_fault, draw_for
+from tests.simulation.engine.cluster_plan import cluster_fault, draw_basic
 from tests.simulation.engine.plan import ActorSpec, Fault, Plan, draw_plan
 
 
@@ -49,7 +49,7 @@ def blackout(seed: int, nodes: int, later_faults: Iterable[str] = ()) -> Plan:
         later_faults: Kinds of faults that follow once the cluster is back.
     """
     rng = random.Random(f"{seed}/blackout")
-    plan = draw_for(seed, nodes)
+    plan = draw_basic(seed, nodes)
     writer = {"topic": "shared", "every_ms": 10, "think_ms": 200, "zombies": 0.05}
     later = [cluster_fault(rng, kind, nodes, rng.randrange(2_000, 2_500)) for kind in later_faults]
     return replace(
@@ -76,7 +76,7 @@ def frozen_leader(seed: int) -> Plan:
     lister = {"topics": ["shared"], "every_ms": 100}
     cut = {"others": [0, 1, 2], "ways": "both", "for_ms": lasts_ms, "holds": False}
     return replace(
-        draw_for(seed, 3),
+        draw_basic(seed, 3),
         duration_ms=3_000,
         latency_ms=1.0,
         topics={"shared": (3, {})},

@@ -10,9 +10,11 @@ from typing import Any
 
 from tests.simulation.actors.actor import Actor, create_topic
 from tests.simulation.actors.admins import LayoutAdmin, TopicAdmin, Truncator
+from tests.simulation.actors.bit_rot import BitRot
 from tests.simulation.actors.consumer_group import NewMember
 from tests.simulation.actors.group_sink import GroupSink
 from tests.simulation.actors.groups import ExactlyOnce, GroupMember
+from tests.simulation.actors.operators import MembershipAdmin
 from tests.simulation.actors.producers import Idempotent, Plain
 from tests.simulation.actors.readers import OffsetLister, Reader
 from tests.simulation.actors.transactions import Writer
@@ -41,6 +43,8 @@ ACTORS: dict[str, type[Actor]] = {
     "layout": LayoutAdmin,
     "truncator": Truncator,
     "topics": TopicAdmin,
+    "membership": MembershipAdmin,
+    "bit rot": BitRot,
 }
 SETTLE_MS = 5_000
 CHANGING = ("keys", "cut")

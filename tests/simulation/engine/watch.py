@@ -10,6 +10,7 @@ from wire.apis import ApiKey
 
 WAIT_LIMIT_MS = 30_000
 ENOUGH_MS = 2_000
+ATTEMPTS = 3
 
 
 class Watcher(Actor):
@@ -18,6 +19,16 @@ class Watcher(Actor):
     done = False
 
     async def run(self) -> None:
+        for attempt in range(1, ATTEMPTS + 1):
+            if await self._watch(f"{self.name}.{attempt}"):
+                break
+            self.link.forget_leaders()
+        else:
+            self.world.faults_found.append("the leaders keep changing after the faults have ended")
+        self.done = True
+
+    async def _watch(self, value: str) -> bool:
+        """Return False if placement moved the partition's leader meanwhile, which ends the fetch."""
         topic = self.options["topic"]
         partition = self.random.randrange(self.world.partitions[topic])
         committed = self.random.random() < 0.7
@@ -33,13 +44,14 @@ class Watcher(Actor):
         )
         waiting = connection.send(ApiKey.FETCH, 11, **fields)
         await self.process.sleep(200)
-        value = f"{self.name}.1"
         self.note(Sent(self.name, None, topic, partition, value))
         data = batch_of([(None, value.encode())], self.process.now_ms())
-        answer = await self.persist(
-            lambda: writer.ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data})),
-            tries=1,
-        )
+        try:
+            answer = await writer.ask(ApiKey.PRODUCE, 9, **produce_fields(topic, {partition: data}))
+        except Gone:
+            if self.link.is_superseded(topic, partition):
+                return False
+            raise
         part = answer.responses[0].partition_responses[0]
         assert part.error_code is OK, part
         self.note(PlainAcked(value, part.base_offset))
@@ -52,5 +64,7 @@ class Watcher(Actor):
         else:
             found, _ = decode(fetched.responses[0].partitions[0].records, end)
             if (part.base_offset, value) not in found:
+                if self.link.is_superseded(topic, partition):
+                    return False
                 self.world.faults_found.append(f"a reader that waited at {topic}-{partition} got {found}")
-        self.done = True
+        return True

@@ -62,6 +62,11 @@ class World:
         self.machines: list[Machine] = []
         self.peers = Peers(self.network, self.machines)
         self.machines += [self._machine(number) for number in range(plan.nodes)]
+        for machine in self.cluster_nodes():
+            machine.in_service = machine.number < plan.founders
+            machine.configured_peers = range(plan.founders)
+        self.damaged_batches: dict[str, float] = {}
+        """By topic: until when an active segment had flipped bits. There only the consumer checks a batch's CRC."""
         self.partitions: dict[str, int] = {}
         """The partition count of each topic that the final reads cover."""
         self.groups: dict[str, dict[tuple[str, int], None]] = {}
@@ -70,6 +75,10 @@ class World:
     @property
     def is_cluster(self) -> bool:
         return self.plan.nodes > 1
+
+    def cluster_nodes(self) -> list[ClusterMachine]:
+        """Return the machines of a cluster that are in service, whether or not they are up."""
+        return [one for one in self.machines if isinstance(one, ClusterMachine) and one.in_service]
 
     def _machine(self, number: int) -> Machine:
         make = partial(ClusterMachine, number, self.peers, self._shard_loaded) if self.is_cluster else Machine

@@ -1,0 +1,158 @@
+"""Administrators that add and remove nodes through the admin APIs, as docs/operations/cluster.md describes."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Callable
+from typing import Any
+
+from broker.metadata.node_registry import NodeState
+from tests.simulation.actors.actor import Actor
+from tests.simulation.engine.cluster_machine import ClusterMachine
+from tests.simulation.engine.links import TIMEOUT_MS
+from tests.simulation.engine.network import Gone
+from wire.admin import cluster, layouts, private_api
+from wire.apis import ApiKey
+
+POLL_MS = 100
+LIMIT_MS = 60_000
+"""How long one wait may last after the faults have ended."""
+
+
+class Stuck(Exception):
+    """The cluster did not get to the expected state although the faults had ended."""
+
+
+class Operator(Actor):
+    """Changes the cluster while the clients run. After they stop, it finishes and waits for a stable cluster."""
+
+    async def run(self) -> None:
+        try:
+            await self.operate()
+            await self.await_status(_is_stable, "the cluster does not become stable")
+        except Stuck as stuck:
+            self.world.faults_found.append(str(stuck))
+
+    @abstractmethod
+    async def operate(self) -> None:
+        """Make the changes. Raises Stuck."""
+
+    def say(self, what: str) -> None:
+        self.world.trace.say(f"{self.name}: {what}")
+
+    def time_limit(self) -> Callable[[], bool]:
+        """Return a function to poll. It returns True once it has been polled for `LIMIT_MS` without faults."""
+        loop = self.world.loop
+        since_ms = loop.now_ms
+
+        def has_passed() -> bool:
+            nonlocal since_ms
+            if not self.over:
+                since_ms = loop.now_ms
+            return loop.now_ms - since_ms > LIMIT_MS
+
+        return has_passed
+
+    async def until(self, condition: Callable[[], object], failure: str, every_ms: float = POLL_MS) -> None:
+        """Poll `condition` until it holds. Raises Stuck."""
+        is_late = self.time_limit()
+        while not condition():
+            if is_late():
+                raise Stuck(failure)
+            await self.pause(every_ms)
+
+    async def await_status(self, accept: Callable[[cluster.Response], bool], failure: str) -> None:
+        await self.request(ApiKey.SEALOG_CLUSTER, cluster.Status(), failure, accept)
+
+    async def request(
+        self,
+        key: ApiKey,
+        request: private_api.Request,
+        failure: str,
+        accept: Callable[[Any], bool] = lambda _: True,
+    ) -> None:
+        """Repeat the request until it succeeds and `accept` returns True for the response. Raises Stuck."""
+        is_late = self.time_limit()
+        answer = None
+        while not is_late():
+            try:
+                connection = await self.link.connection()
+                answer = await connection.within(connection.send_private(key, request), TIMEOUT_MS)
+            except Gone:
+                self.link.forget_leaders()
+            else:
+                if not answer.error and accept(answer):
+                    return
+            await self.pause(3 * POLL_MS if self.over else POLL_MS)
+        raise Stuck(f"{failure}: {answer}")
+
+
+def _is_stable(status: cluster.Response) -> bool:
+    """Return whether all nodes are up, all ranges have their replicas in sync, and placement has nothing to move."""
+    count = len(status.nodes)
+    return (
+        all(node.state == NodeState.UP and not node.away for node in status.nodes)
+        and all(
+            one.leader >= 0
+            and len(one.replicas) == min(one.wanted or count, count)
+            and not (one.learners or one.out_of_sync)
+            for one in status.ranges
+        )
+        and all(line.startswith(("waiting:", "nothing")) for line in status.plan)
+    )
+
+
+class MembershipAdmin(Operator):
+    """Runs the `steps` of its options in order. Each is a pair of a method's name and its argument."""
+
+    async def operate(self) -> None:
+        await self.process.sleep(self.options["at_ms"])
+        for step, argument in self.options["steps"]:
+            self.say(f"{step} {argument}")
+            await getattr(self, f"_{step}")(argument)
+            self.world.count(f"membership: {step}")
+            self.world.count("membership changes completed under load", not self.over)
+
+    def _machine(self, node: int) -> ClusterMachine:
+        machine = self.world.machines[node]
+        assert isinstance(machine, ClusterMachine)
+        return machine
+
+    async def _add(self, node: int) -> None:
+        machine = self._machine(node)
+        request = cluster.Add(node=node, peer=machine.peer_address)
+
+        def has_joined(status: cluster.Response) -> bool:
+            return any(one.id == node and one.state == NodeState.UP for one in status.nodes)
+
+        # The node starts after the request has succeeded, because a repeated request fails once it has joined.
+        await self.request(ApiKey.SEALOG_CLUSTER, request, f"node {node} cannot be added")
+        machine.commission([one.number for one in self.world.cluster_nodes()])
+        await self.await_status(has_joined, f"node {node} does not join")
+
+    async def _remove(self, node: int) -> None:
+        machine = self._machine(node)
+        machine.is_leaving = True
+        await self.request(ApiKey.SEALOG_CLUSTER, cluster.Remove(node=node), f"node {node} cannot be removed")
+        await self.await_status(
+            lambda status: all(one.id != node for one in status.nodes), f"node {node} does not leave"
+        )
+        await self.until(lambda: not machine.in_service, f"node {node} was removed but does not exit")
+
+    async def _remove_failed(self, node: int) -> None:
+        """Remove a node whose machine has failed permanently."""
+        self._machine(node).decommission("power")
+        await self._remove(node)
+
+    async def _replicate(self, factor: int) -> None:
+        for topic in sorted(self.world.plan.topics):
+            request = layouts.Replicate(topic=topic, factor=factor)
+            await self.request(ApiKey.SEALOG_LAYOUT, request, f"{topic} cannot get {factor} replicas")
+
+    async def run(self) -> None:
+        await super().run()
+        for machine in self.world.cluster_nodes():
+            if machine.number >= self.world.plan.founders and machine.up:
+                for hosted in machine.member.replica_manager.active():
+                    kind = "coordinator shards" if hosted.record.holds_shards else "topics"
+                    self.world.count(f"replicas of {kind} on added nodes")
