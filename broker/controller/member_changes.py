@@ -211,10 +211,12 @@ class MemberChanges:
             node_state = record.node_state if record is not None else None
             peer = record.peer if record is not None else ""
             address = peer or self._peer_directory.addresses_of([node]).get(node)
+            # An added node that restarts without a snapshot sends JoinIntent until it has applied some metadata.
+            is_running = node in live_nodes or self._peer_directory.is_empty(node)
             if node_state is NodeState.JOINING:
                 extra_addresses[node] = peer
                 self._offer_join(node, records[node], membership)
-            elif node_state is NodeState.REMOVED and node in live_nodes and address:
+            elif node_state is NodeState.REMOVED and is_running and address:
                 extra_addresses[node] = address
                 self._rpc.send(node, NodeRemoved(self._group.raft.commit))
         self._peer_directory.extra_addresses = extra_addresses

@@ -118,6 +118,22 @@ def test_node_without_replicas_is_removed_and_shuts_down():
     assert cluster.controller().node.controller.registry.all()[3].node_state is NodeState.REMOVED
 
 
+def test_added_node_that_was_removed_while_down_shuts_down_when_it_returns():
+    """It has no snapshot and learns no commit index, so it sends JoinIntent instead of heartbeats."""
+    cluster = SimRanges(4)
+    operator = Operator(cluster)
+    operator.wants("add", 3)
+    cluster.come(3, [0, 1, 2])
+    operator.finish()
+    cluster.cut_power(3)
+    operator.wants("remove", 3)
+    operator.finish()
+    cluster.advance(5_000)
+    cluster.start(3)
+    cluster.advance(3_000)
+    assert cluster.removed == {3}
+
+
 def test_late_joining_node_receives_the_metadata_as_a_snapshot(monkeypatch):
     monkeypatch.setattr(member_module, "LogLimits", partial(LogLimits, part_bytes=1024, keep_bytes=0))
     cluster = SimRanges(5, snapshot_log_bytes=2000)
