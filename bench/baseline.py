@@ -18,6 +18,7 @@ from bench.workloads.bulk import Case
 CASES = (Case(1024, 1), Case(1024, 12), Case(100, 12), Case(1024, 12, 0, "lz4"), Case(1024, 12, 0, "zstd"))
 MAX_LOSS_PERCENT = 10.0
 THIS, BASELINE = "this checkout", "baseline"
+PLAIN = "this checkout, without transactions"
 TRANSACTIONS = {"topic": "txn", "partitions": 32, "width": 4, "producers": 16}
 MAX_CPU_RATIO = 0.5
 
@@ -70,7 +71,8 @@ def transactions(folder: Path, checkout: Path, *, seconds: float, rounds: int) -
         "Transactions on three nodes against a baseline",
         f"{TRANSACTIONS['producers']} producers write a 1 KB record to each of {TRANSACTIONS['width']} partitions "
         f"per transaction, with replication factor 3. Medians of {rounds} alternating rounds of {seconds:g} s. "
-        "Latency and CPU time per transaction, over all nodes, are in milliseconds.",
+        "Latency and CPU time per transaction, over all nodes, are in milliseconds. Idempotent producers that "
+        "write the same records show what replication alone costs.",
     )
     table = Table("", ["version", "partitions", "transactions/s", "p50", "p99", "CPU"])
     with (
@@ -81,16 +83,15 @@ def transactions(folder: Path, checkout: Path, *, seconds: float, rounds: int) -
         clusters = {BASELINE: baseline, THIS: this}
 
         def measure(spread: bool, name: str) -> dict[str, Any]:
-            return load.ask(
-                "concurrent", clusters[name], **TRANSACTIONS, spread=spread, seconds=seconds, warmup_s=0.5
-            )
+            shape = {**TRANSACTIONS, "spread": spread, "plain": name == PLAIN}
+            return load.ask("concurrent", clusters.get(name, this), **shape, seconds=seconds, warmup_s=0.5)
 
         for name, cluster in clusters.items():
             load.ask("topic", cluster, topic="txn", partitions=TRANSACTIONS["partitions"], replication=3)
             measure(True, name)  # warms up the JVM
         for where, spread in ("adjacent", False), ("spread", True):
-            runs = alternate(list(clusters), rounds, partial(measure, spread))
-            times = {name: Samples.of_times(runs[name], "txn") for name in clusters}
+            runs = alternate([*clusters, PLAIN], rounds, partial(measure, spread))
+            times = {name: Samples.of_times(found, "txn") for name, found in runs.items()}
             for name, ms in times.items():
                 rate = percentile([one["per_second"] for one in runs[name]], 50)
                 table.rows.append([name, where, rate, ms.p50, ms.p99, ms.broker_cpu_ms])

@@ -5,11 +5,13 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicLong;
+import java.util.function.Supplier;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 
@@ -22,6 +24,8 @@ import org.apache.kafka.clients.producer.ProducerRecord;
  *
  * <p>A transaction writes one record to each of "width" partitions. They are adjacent, or evenly spaced over the topic
  * if "spread" is true. "ids" optionally gives the transactional ids, and with them the coordinators.
+ *
+ * <p>If "plain" is true, idempotent producers write the same records and wait for them, without transactions.
  */
 final class Concurrent {
     /** How long after the end of the schedule an overloaded system may work on its backlog. */
@@ -42,17 +46,20 @@ final class Concurrent {
 
     static void run(JsonNode request, ObjectNode answer) throws Exception {
         int producers = request.get("producers").asInt();
+        boolean plain = request.path("plain").asBoolean();
         List<KafkaProducer<byte[], byte[]>> open = new ArrayList<>();
         ExecutorService threads = Executors.newFixedThreadPool(producers);
         try {
             for (int number = 0; number < producers; number++) {
                 String id = request.path("ids").path(number).asText("bench-" + UUID.randomUUID());
-                open.add(new KafkaProducer<>(Load.producer(request, id)));
+                open.add(new KafkaProducer<>(Load.producer(request, plain ? null : id)));
             }
             List<Future<?>> ready = new ArrayList<>();
             for (KafkaProducer<byte[], byte[]> producer : open) {
                 ready.add(threads.submit(() -> {
-                    producer.initTransactions();
+                    if (!plain) {
+                        producer.initTransactions();
+                    }
                     producer.partitionsFor(request.get("topic").asText());
                 }));
             }
@@ -95,14 +102,30 @@ final class Concurrent {
         int width = request.get("width").asInt();
         boolean spread = request.path("spread").asBoolean();
         byte[] value = new byte[request.path("record_bytes").asInt(1024)];
-        return () -> {
-            producer.beginTransaction();
+        Supplier<List<Future<?>>> send = () -> {
+            List<Future<?>> sent = new ArrayList<>();
             for (int part = 0; part < width; part++) {
                 int partition = spread ? number + part * (partitions / width) : number * width + part;
-                producer.send(new ProducerRecord<>(topic, partition % partitions, null, value));
+                sent.add(producer.send(new ProducerRecord<>(topic, partition % partitions, null, value)));
             }
+            return sent;
+        };
+        if (request.path("plain").asBoolean()) {
+            return () -> send.get().forEach(Concurrent::await);
+        }
+        return () -> {
+            producer.beginTransaction();
+            send.get();
             producer.commitTransaction();
         };
+    }
+
+    private static void await(Future<?> sent) {
+        try {
+            sent.get();
+        } catch (InterruptedException | ExecutionException error) {
+            throw new IllegalStateException(error);
+        }
     }
 
     private List<Long> backToBack(Runnable transaction) {
