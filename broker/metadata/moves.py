@@ -7,9 +7,13 @@ has no learners. A removal is never reverted before that, because the group may 
 
 A former voter is added again only when no log still lists it as a voter: all former voters have deleted their replicas,
 and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
-old membership that lacks committed entries. For the same reason a returning node does not campaign until it is a voter
-again. A node that was removed from the cluster counts as having deleted its replicas, because a returning node has
-applied that removal and ignores its vote requests.
+old membership that lacks committed entries. A node that was removed from the cluster counts as having deleted its
+replicas, because a returning node has applied that removal and ignores its vote requests.
+
+A returning node replays old memberships that list it as a voter. Until the record lists it, it campaigns only while the
+other voters in its log are exactly the recorded replicas. Each majority of that membership includes a replica with the
+latest recorded change, which refuses an old log. It cannot simply wait for the record: once promoted, it may have the
+only log that can win, and only a leader completes a move.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.metadata.fatal import Fatal
+from broker.metadata.moves import may_hold
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.changes import RangeChanges
 from broker.replicas.hosted import HostedReplica, Stage
@@ -227,14 +228,17 @@ class ReplicaManager:
     def update_candidacy(self, hosted: HostedReplica) -> None:
         """Tell Raft whether the replica may campaign. Its own log cannot tell.
 
-        A returning replica replays the memberships of its earlier stay. A restored backup may date from when the
-        replica was the only voter, so it leads alone only if the current record allows that it still is.
+        A returning replica replays the memberships of its earlier stay, so during a move it campaigns only among the
+        recorded replicas. See `broker.metadata.moves`. A restored backup may date from when the replica was the only
+        voter, so it leads alone only if the current record allows that it still is.
         """
         group, record = self._host.groups.get(hosted.number), hosted.record
         if group is not None and group.failure is None:
             is_confirmed_alone = self._has_passed_barrier and 1 in (len(record.replicas), len(record.goal))
+            is_listed = self._node_id in record.replicas
             group.set_candidacy(
-                may_campaign=self._node_id in record.replicas and not self._is_stopping,
+                may_campaign=(is_listed or may_hold(record, self._node_id)) and not self._is_stopping,
+                required_peers=None if is_listed else frozenset(record.replicas),
                 may_lead_alone=self._has_only_copy or is_confirmed_alone,
             )
 

@@ -127,7 +127,10 @@ class Raft:
         self.log = RaftLog(log)
         self.memberships = Memberships(known_members)
         self.may_campaign = may_campaign
-        """Set by the driver. A re-added replica replays old configurations that list it as a voter."""
+        """Set by the driver."""
+        self.required_peers: frozenset[int] | None = None
+        """If set, the replica campaigns only while these are the other voters in its log. A re-added replica
+        replays old configurations that list it as a voter."""
         self.may_lead_alone = True
         """The driver clears it while the log may be an older copy. No peer checks a sole voter's log."""
         self.announces_commits = True
@@ -294,10 +297,18 @@ class Raft:
         if self.leader is None and self.role in (Role.FOLLOWER, Role.PRE_CANDIDATE) and self._is_electable():
             self._start_pre_vote()
 
-    def set_candidacy(self, now_ms: float, *, may_campaign: bool, may_lead_alone: bool) -> None:
-        """Set these two attributes. A sole voter that becomes electable campaigns at once."""
+    def set_candidacy(
+        self,
+        now_ms: float,
+        *,
+        may_campaign: bool,
+        may_lead_alone: bool,
+        required_peers: frozenset[int] | None,
+    ) -> None:
+        """Set these attributes. A sole voter that becomes electable campaigns at once."""
         self._advance_clock(now_ms)
         self.may_campaign, self.may_lead_alone = may_campaign, may_lead_alone
+        self.required_peers = required_peers
         self._campaign_if_sole_voter()
 
     def _campaign_if_sole_voter(self) -> None:
@@ -470,6 +481,8 @@ class Raft:
     def _is_electable(self) -> bool:
         """Whether this node may be elected."""
         if self.outbox.hard_state.rebuilding or not (self.may_lead_alone or self._other_voters()):
+            return False
+        if self.required_peers not in (None, self.membership.voters - {self.node_id}):
             return False
         # Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2).
         is_voter = self.node_id in self.membership.voters | self.memberships.committed(self.commit).voters

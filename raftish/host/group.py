@@ -221,10 +221,17 @@ class Group:
         self.raft.campaign(self._host.now_ms())
         self._host.wake(self)
 
-    def set_candidacy(self, *, may_campaign: bool, may_lead_alone: bool) -> None:
+    def set_candidacy(
+        self, *, may_campaign: bool, may_lead_alone: bool, required_peers: frozenset[int] | None
+    ) -> None:
         """See `Raft.set_candidacy`."""
         role = self.raft.role
-        self.raft.set_candidacy(self._host.now_ms(), may_campaign=may_campaign, may_lead_alone=may_lead_alone)
+        self.raft.set_candidacy(
+            self._host.now_ms(),
+            may_campaign=may_campaign,
+            may_lead_alone=may_lead_alone,
+            required_peers=required_peers,
+        )
         if self.raft.role is not role:
             self._host.wake(self)
 

@@ -7,10 +7,12 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 import pytest
 
 from broker.app import cluster_node as member_module
+from broker.controller import replica_moves
 from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
@@ -24,13 +26,16 @@ from raftish.core.entries import HardState
 from raftish.core.membership import Change, Membership, Step
 from raftish.core.messages import TimeoutNow, VoteRequest
 from raftish.core.raft import Raft, Role
+from tests.simulation.actors.actor import produce_fields
 from tests.simulation.cluster.harness.sim_moves import at_rest, judge, run
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, topic_ranges
+from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, topic_ranges, write_more
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
+from tests.support.sim.node import batch
+from wire.apis import ApiKey
 
 SEEDS = [*range(campaign_size("SEALOG_MOVES_SEEDS", 2, soak=4)), 345]
 """In seed 345 a leader fails and loses the entry that added a new replica, while that replica has the entry."""
@@ -371,7 +376,7 @@ def test_stopping_node_does_not_campaign_for_ranges_that_are_created_or_changed_
     assert not any(group.raft.may_campaign for group in member.host.groups.values())
 
 
-def test_node_may_campaign_only_when_the_range_record_lists_it():
+def test_node_campaigns_in_any_membership_only_when_the_range_record_lists_it():
     cluster = SimRanges(8)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
@@ -386,12 +391,42 @@ def test_node_may_campaign_only_when_the_range_record_lists_it():
             found = cluster.members[3].host.groups.get(group)
             if found is not None:
                 is_voter = 3 in hosted.record.replicas
-                assert found.raft.may_campaign == is_voter
+                assert found.raft.required_peers == (None if is_voter else set(hosted.record.replicas))
                 seen.add(is_voter)
         return seen == {False, True}
 
     cluster.run_until(look)
     cluster.run_until(lambda: at_rest(cluster))
+
+
+def test_promoted_replica_with_the_longest_log_is_elected_before_the_range_record_lists_it():
+    """With four voters and a failed leader, every candidate needs the vote of that replica."""
+    cluster = SimRanges(8, nodes=4)
+    cluster.create_topic("t", 1)
+    (writer,) = written(cluster, "t", 1)
+    ((group, record),) = topic_ranges(cluster.controller()).items()
+    (new,) = set(cluster.names) - set(record.replicas)
+    leader = cluster.leader("t", 0)[0]
+    survivors = set(cluster.names) - {leader}
+
+    def rafts():
+        found = {node: member.host.groups.get(group) for node, member in cluster.members.items()}
+        return {node: one.raft for node, one in found.items() if one is not None}
+
+    # The move is never reported as complete.
+    with mock.patch.object(replica_moves, "settled", return_value=None):
+        cluster.drain(next(node for node in record.replicas if node != leader))
+        cluster.run_until(lambda: [len(one.membership.voters) for one in rafts().values()] == [4] * 4)
+        cluster.cut |= {(leader, node) for node in survivors - {new}}
+        cluster.send(leader, ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"only on two nodes")}))
+        cluster.run_until(
+            lambda: rafts()[new].log.last_index > min(r.log.last_index for r in rafts().values())
+        )
+        cluster.cut_power(leader)
+        cluster.run_until(lambda: any(one.is_leader for one in rafts().values()), max_ms=5_000)
+        assert rafts()[new].is_leader
+    write_more([writer], 3)
+    cluster.run_until(lambda: new in cluster.members[new].topics.ranges[group].replicas)
 
 
 class ThreeEntries:
@@ -429,6 +464,14 @@ def test_sole_voter_does_not_become_leader_while_it_may_not_campaign():
     for now_ms in range(20_000, 40_000, 100):
         raft.tick(now_ms)
     assert raft.role is Role.CANDIDATE
+
+
+@pytest.mark.parametrize(("peers", "role"), [({2}, Role.PRE_CANDIDATE), ({2, 3}, Role.FOLLOWER)])
+def test_joining_replica_campaigns_only_among_the_required_peers(peers, role):
+    raft = Raft(1, Config(), ThreeEntries(), HardState(4, None), [(0, members({1, 2}))], lambda: 0.5, 0)
+    raft.set_candidacy(0, may_campaign=True, may_lead_alone=False, required_peers=frozenset(peers))
+    raft.campaign(20_000)
+    assert raft.role is role
 
 
 @pytest.mark.parametrize("planted", PLANTED, ids=lambda one: one.mutant.__name__)
