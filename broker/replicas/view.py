@@ -296,7 +296,9 @@ class RangesView:
             voters = tuple(sorted(raft.membership.voters))
             if (hosted.stage is Stage.HERE and raft.leader == self.node_id) or self._has_failed_alone(hosted):
                 return Leadership(self.node_id, raft.term, voters, self._in_sync(joined))
-            if led is None or led.term < raft.term or led.leader == self.node_id:
+            # A removed replica may keep the term of an election that it lost, because no leader talks to it.
+            is_holder = self.node_id in record.holders
+            if led is None or (led.term < raft.term and is_holder) or led.leader == self.node_id:
                 leader = raft.leader if raft.leader not in (None, self.node_id) else None
                 return Leadership(NO_NODE if leader is None else leader, raft.term, voters, voters)
         if led is None:

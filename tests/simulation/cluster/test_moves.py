@@ -586,3 +586,19 @@ def test_a_failed_replica_is_deleted_when_it_has_moved_away(operation):
     operator.finish(max_ms=30_000)
     assert not manager.faulty()
     assert not cluster.disks[node].list(directory(group))
+
+
+def test_removed_replica_is_deleted_although_its_term_is_above_the_leaders():
+    """It has won pre-votes but no election. The leader no longer talks to it, so nothing reconciles their terms."""
+    cluster = SimRanges(1, nodes=4)
+    cluster.create_topic("t", 1)
+    written(cluster, "t", 1)
+    ((group, record),) = topic_ranges(cluster.controller()).items()
+    leader, term = cluster.leader("t", 0)
+    node = min(set(record.replicas) - {leader, cluster.controller().node_id})
+    cluster.isolate(node)
+    cluster.controller().node.controller.placement.moves.order(group, RemoveReplica("t 0", node, "test"))
+    cluster.run_until(lambda: node in cluster.controller().topics.ranges[group].left)
+    cluster.members[node].host.groups[group].raft._become_follower(term + 5, None)
+    cluster.heal()
+    cluster.run_until(lambda: cluster.members[node].replica_manager.has_dropped(group), max_ms=10_000)
