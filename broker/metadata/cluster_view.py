@@ -75,6 +75,7 @@ class RangeStatus:
     is_moving: bool = False
     preferred_leader: int | None = None
     shards: int = 0
+    joining: tuple[int, ...] = ()
     """This and the fields above it are as in `RangeView`."""
     out_of_sync: frozenset[int] = frozenset()
     """Replicas that do not answer their leader, or that it has reported as too far behind."""
@@ -100,6 +101,7 @@ class RangeStatus:
             self.preferred_leader,
             is_metadata=self.name == METADATA,
             shards=self.shards,
+            joining=self.joining,
         )
 
 

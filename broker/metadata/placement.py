@@ -85,6 +85,8 @@ class RangeView:
     """Its leader is the controller. Moving that cuts off admin requests, so it takes no part in leader balancing."""
     shards: int = 0
     """The number of coordinator shards in the range, or 0 for a topic's range."""
+    joining: tuple[int, ...] = ()
+    """The node that a move adds. Even as a voter, it completes the move only when it has stored its promotion."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,7 +383,7 @@ class _Decision:
 
     def _continue_move(self, one: RangeView, costs: Costs) -> None:
         """Decide the next step of a range whose replicas are moving."""
-        for node_id in one.learners:
+        for node_id in one.learners or one.joining:
             if node_id not in self.up:
                 reason = f"{self._why_not(node_id)}, and was only catching up"
                 self._move(RemoveReplica(one.name, node_id, reason))

@@ -340,6 +340,7 @@ class RangesView:
             out_of_sync=frozenset(known.replicas).difference(known.in_sync),
             preferred_leader=record.replicas[0] if record.assigned else None,
             shards=record.last - record.first + 1 if record.holds_shards else 0,
+            joining=tuple(node for node in record.target if node not in record.replicas),
         )
         return RangeSummary(record, status, led)
 

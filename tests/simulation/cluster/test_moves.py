@@ -602,3 +602,18 @@ def test_removed_replica_is_deleted_although_its_term_is_above_the_leaders():
     cluster.members[node].host.groups[group].raft._become_follower(term + 5, None)
     cluster.heal()
     cluster.run_until(lambda: cluster.members[node].replica_manager.has_dropped(group), max_ms=10_000)
+
+
+def test_move_is_given_up_if_the_new_replica_fails_before_it_learns_of_its_promotion():
+    cluster = SimRanges(1, nodes=4)
+    cluster.create_topic("t", 1)
+    written(cluster, "t", 1)
+    ((group, record),) = topic_ranges(cluster.controller()).items()
+    (new,) = set(cluster.names) - set(record.replicas)
+    raft = cluster.members[cluster.leader("t", 0)[0]].host.groups[group].raft
+    cluster.controller().node.controller.placement.moves.order(group, AddReplica("t 0", new, "test"))
+    cluster.run_until(lambda: new in raft.membership.voters)
+    cluster.cut_power(new)
+    cluster.run_until(lambda: new not in raft.membership, max_ms=30_000)
+    cluster.run_until(lambda: not cluster.controller().topics.ranges[group].target)
+    assert cluster.controller().topics.ranges[group].replicas == record.replicas
