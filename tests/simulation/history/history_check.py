@@ -63,7 +63,8 @@ def check(events: Iterable[Event], *, markerless: bool = False, replicated: bool
         markerless: Require that commits and aborts take no offsets in the log.
         replicated: The history is that of a cluster. ListOffsets is checked as on a single broker, and so is a
             read_committed Fetch at the current leader. The last stable offset and the log start in other Fetch
-            responses may lag, but must never be ahead. See docs/design.md, "Reads".
+            responses may lag, as may the high watermark at a deposed leader, but must never be ahead.
+            See docs/design.md, "Reads".
     """
     history = History(events)
     found: list[Violation] = []

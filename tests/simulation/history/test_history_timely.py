@@ -131,6 +131,14 @@ def test_a_watermark_below_what_was_acknowledged() -> None:
     assert kinds([*TWO, read(0, 1, (0, "a"), end=1, begun=4), *final(0, "a", "b")]) == [violations.BEHIND]
 
 
+def test_only_a_deposed_leader_may_report_an_old_watermark() -> None:
+    new, old = read(0, 2, (0, "a"), (1, "b"), end=2, begun=4), read(0, 1, (0, "a"), end=1, begun=5)
+    last = final(0, "a", "b")
+    assert kinds([*TWO, new, replace(old, superseded=True), *last], replicated=True) == []
+    found = kinds([*TWO, replace(new, superseded=True), old, *last], replicated=True)
+    assert set(found) == {violations.WENT_BACK, violations.BEHIND}
+
+
 def test_reading_past_an_undecided_record_is_reported() -> None:
     open_ = txn(1, (0, 0, "x"), end="")
     end: list[Event] = [EndCalled("p", 1, True), Ended("p", 1, True, "acked")]

@@ -97,7 +97,11 @@ def _check_growth(
     growing: tuple[str, ...],
     found: list[Violation],
 ) -> None:
-    """Check that the `growing` offsets never decrease, and that the high watermark covers acknowledged writes."""
+    """Check that the `growing` offsets never decrease, and that the high watermark covers acknowledged writes.
+
+    There are no leases, so a Fetch at a deposed leader may lag (E5). Later reads must still reach what it reported.
+    """
+    current = [read for _, read in reads if not read.superseded]
     acked = sorted(
         (number, history.offsets[value])
         for value, number in history.acked_at.items()
@@ -109,13 +113,13 @@ def _check_growth(
     numbers = [number for number, _ in reads]
     for name in growing:
         most = _running_most([getattr(read, name) for _, read in reads])
-        for _, read in reads:
+        for read in current:
             at = bisect_right(numbers, read.begun - 1) - 1
             value = getattr(read, name)
             if at >= 0 and value < most[at]:
                 found.append(Violation(WENT_BACK, f"{name} of {partition}: {value} after {most[at]}"))
                 break
-    for _, read in reads:
+    for read in current:
         at = bisect_right(acked_numbers, read.begun - 1) - 1
         if at >= 0 and read.high_watermark <= best_acked[at]:
             detail = f"{partition}: {read.high_watermark}, {best_acked[at]} was acknowledged"
