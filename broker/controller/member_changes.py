@@ -194,25 +194,23 @@ class MemberChanges:
         raft = self._group.raft
         records, membership = self._registry.all(), raft.membership
         live_nodes = self._live_nodes()
-        self._contact_non_members(records, membership, live_nodes)
+        self._contact_non_members(records, membership)
         if raft.memberships.index > raft.commit:
             return
         step = next_step(records, membership, self._rpc.node_id, live_nodes, self._is_empty, self._holds)
         if step is not None:
             self._execute(step, records)
 
-    def _contact_non_members(
-        self, records: Mapping[int, NodeRecord], membership: Membership, live_nodes: Collection[int]
-    ) -> None:
+    def _contact_non_members(self, records: Mapping[int, NodeRecord], membership: Membership) -> None:
         """Keep connections to joining nodes, and to removed nodes that are still running."""
         extra_addresses: dict[int, str] = {}
-        for node in {*records, *live_nodes}.difference(membership):
-            record = records.get(node)
-            node_state = record.node_state if record is not None else None
-            peer = record.peer if record is not None else ""
+        # Not `live_nodes`: after a clean stop a node counts as live only when it serves, which a removed one cannot.
+        seen = self._peer_directory.recently_seen()
+        for node in set(records).difference(membership):
+            node_state, peer = records[node].node_state, records[node].peer
             address = peer or self._peer_directory.addresses_of([node]).get(node)
             # An added node that restarts without a snapshot sends JoinIntent until it has applied some metadata.
-            is_running = node in live_nodes or self._peer_directory.is_empty(node)
+            is_running = node in seen or self._peer_directory.is_empty(node)
             if node_state is NodeState.JOINING:
                 extra_addresses[node] = peer
                 self._offer_join(node, records[node], membership)

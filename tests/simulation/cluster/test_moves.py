@@ -617,3 +617,16 @@ def test_move_is_given_up_if_the_new_replica_fails_before_it_learns_of_its_promo
     cluster.run_until(lambda: new not in raft.membership, max_ms=30_000)
     cluster.run_until(lambda: not cluster.controller().topics.ranges[group].target)
     assert cluster.controller().topics.ranges[group].replicas == record.replicas
+
+
+def test_node_that_was_removed_after_a_clean_stop_shuts_down_when_it_returns():
+    """It counts as stopped until it serves, which it cannot do without a metadata leader."""
+    cluster = SimRanges(4, nodes=4)
+    cluster.run_until(lambda: cluster.serving_shards() is not None)
+    node = max(set(cluster.names) - {cluster.controller().node_id})
+    cluster.stop(node)
+    cluster.run_until(lambda: node not in cluster.members)
+    cluster.controller().node.controller.registry.change(node, "remove")
+    cluster.run_until(lambda: is_removed(cluster.controller().metadata.view, node))
+    cluster.start(node, reboot=False)
+    cluster.run_until(lambda: cluster.removed == {node}, max_ms=10_000)
