@@ -61,7 +61,8 @@ def _packed(slot: _Slot) -> bytes:
     head = _SECTOR.pack(
         slot.number, slot.group, slot.since, state.term, vote, state.loss_term, flags, state.incarnation, 0
     )[:-4]
-    return head + crc32c(head).to_bytes(4, "big")
+    # Without the padding, a file system with small blocks leaves holes, which a start on a full disk cannot rewrite.
+    return (head + crc32c(head).to_bytes(4, "big")).ljust(SECTOR_BYTES, b"\0")
 
 
 class HardStateTable:

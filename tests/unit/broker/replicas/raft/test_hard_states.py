@@ -46,7 +46,7 @@ def test_hard_states_of_all_groups_survive_a_restart():
     assert found.state(2) == found.state(18) == HardState(0, None)
     assert found.state(16) == HardState(7, 2)
     assert disk.content(PATH)[2 * SLOT_BYTES :], "the slot of a removed group is reused"
-    assert len(disk.content(PATH)) <= 3 * SLOT_BYTES
+    assert len(disk.content(PATH)) == 3 * SLOT_BYTES, "whole sectors are written, so the file has no holes"
 
 
 def test_writes_of_many_groups_share_a_flush():
