@@ -12,7 +12,7 @@ from storage.io.disk import Disk
 from storage.io.small_files import read_file, replace_file
 from storage.segment.files import ancestors
 
-FORMAT_VERSION: Final = 3
+FORMAT_VERSION: Final = 4
 """Raise it when an older release would misread what this one writes."""
 MARKER: Final = "SEALOG"
 REMOVED: Final = "REMOVED"

@@ -63,9 +63,10 @@ def test_the_data_of_a_release_is_served_and_can_be_extended(archive: Path, tmp_
 @pytest.mark.parametrize(
     ("name", "marker", "message"),
     [
-        ("SEALOG", "sealog format 99 node 1", "format 99, but this release reads format 3. A newer release"),
-        ("SEALOG", "sealog format 1", "format 1, but this release reads format 3. It cannot be converted"),
-        ("CLUSTER", "sealog cluster of ranges format 2 node 1", "format 2, but this release reads format 3"),
+        ("SEALOG", "sealog format 99 node 1", "format 99, but this release reads format 4. A newer release"),
+        ("SEALOG", "sealog format 1", "format 1, but this release reads format 4. It cannot be converted"),
+        ("SEALOG", "sealog format 3 node 1", "format 3, but this release reads format 4. It cannot be"),
+        ("CLUSTER", "sealog cluster of ranges format 2 node 1", "format 2, but this release reads format 4"),
     ],
 )
 def test_another_format_is_refused_by_the_broker_and_the_tools(
