@@ -14,7 +14,7 @@ from bench.systems.server_process import CHECKOUT, ServerProcess, free_port
 
 CACHE = CHECKOUT / ".cache" / "kafka"
 POM = Path(__file__).with_name("kafka-pom.xml")
-VERSION = "4.3.1"
+VERSION = "4.4.0"
 FLUSH_INTERVAL = "log.flush.interval.messages"
 QUICK_COMPILER_ONLY = "-XX:TieredStopAtLevel=1"
 CLUSTER_ID = "c2VhbG9nLWNvbXBhcmlzb24"[:22]

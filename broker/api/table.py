@@ -1,6 +1,6 @@
 """The API table: each API's handler, the permissions that it requires, and on which node it runs.
 
-The permissions follow Apache Kafka 4.3, error code by error code. `wire.apis` has the versions, which clients share.
+The permissions follow Apache Kafka 4.4, error code by error code. `wire.apis` has the versions, which clients share.
 """
 
 from __future__ import annotations

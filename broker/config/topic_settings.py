@@ -1,4 +1,4 @@
-"""Every topic setting of Apache Kafka 4.3.1: its type, its default and what sealog does with it.
+"""Every topic setting of Apache Kafka 4.4.0: its type, its default and what sealog does with it.
 
 This table is the only definition of topic settings. CreateTopics, AlterConfigs and DescribeConfigs use it, and
 docs/reference/topic-settings.md is generated from it. Code reads a value through the setting's constant:

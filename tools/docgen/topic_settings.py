@@ -10,7 +10,7 @@ _INTRODUCTION = """\
 
 # Topic settings
 
-sealog accepts every topic setting of Apache Kafka 4.3.1 and parses values as Kafka does: whitespace around a value or
+sealog accepts every topic setting of Apache Kafka 4.4.0 and parses values as Kafka does: whitespace around a value or
 a list item is ignored, `true` and `false` can be in any letter case, and DescribeConfigs returns the canonical
 spelling. An unknown name or an invalid value gets INVALID_CONFIG, and nothing is changed.
 

@@ -1,4 +1,4 @@
-"""`./run compare`: compares sealog with Apache Kafka 4.3.1 case by case, or runs the client tests against Kafka."""
+"""`./run compare`: compares sealog with Apache Kafka 4.4.0 case by case, or runs the client tests against Kafka."""
 
 import os
 import sys
@@ -41,7 +41,7 @@ CLIENT_SETTINGS = {
 @click.option("--clients", is_flag=True, help="Run the client tests against Apache Kafka instead.")
 @click.argument("rest", nargs=-1)
 def main(wanted: str, clients: bool, rest: tuple[str, ...]) -> None:
-    """Send the same requests to Apache Kafka 4.3.1 and to sealog (one node and three), and report the differences.
+    """Send the same requests to Apache Kafka 4.4.0 and to sealog (one node and three), and report the differences.
 
     Exits with 1 if a difference is not listed as deliberate. Requires java and mvn.
 

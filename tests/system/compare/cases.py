@@ -29,7 +29,7 @@ _BY_NAME = {api.module: api for api in APIS.values()}
 
 
 KAFKA_HIGHEST = {"init_producer_id": 5}
-"""The highest version in Apache Kafka 4.3.1, for APIs where sealog supports a version that Kafka has not released."""
+"""The highest version in Apache Kafka 4.4.0, for APIs where sealog supports a version that Kafka has not released."""
 
 
 def served(api: str) -> range:

@@ -3,7 +3,7 @@ once.
 
 The application survives if the cut comes before it sends the transaction's offsets. Between that and the commit
 response,
-kafka-clients 4.3.1 has no EndTxn error from which both a plain producer and Streams recover, and sealog favours
+kafka-clients 4.4.0 has no EndTxn error from which both a plain producer and Streams recover, and sealog favours
 plain
 producers. Streams' uncaught exception handler then decides whether the application restarts.
 """

@@ -1,6 +1,6 @@
 """The KIP-848 consumer group protocol with raw requests, including its interaction with classic members.
 
-Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`. Kafka resolves patterns and
+Every expectation also holds on Apache Kafka 4.4.0, unless a test calls `sealog_only`. Kafka resolves patterns and
 computes
 assignments in the background, so the tests allow it a few more heartbeats.
 """

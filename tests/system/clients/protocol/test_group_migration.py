@@ -1,6 +1,6 @@
 """Online migration of groups between the classic and the KIP-848 protocol, with raw requests.
 
-Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
+Every expectation also holds on Apache Kafka 4.4.0, unless a test calls `sealog_only`.
 """
 
 from __future__ import annotations

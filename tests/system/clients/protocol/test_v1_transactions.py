@@ -1,6 +1,6 @@
 """Edge cases of transactions v1, as used by kafka-python, aiokafka and librdkafka, with raw requests.
 
-Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
+Every expectation also holds on Apache Kafka 4.4.0, unless a test calls `sealog_only`.
 """
 
 from collections.abc import Callable

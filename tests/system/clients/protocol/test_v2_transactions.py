@@ -1,6 +1,6 @@
 """Transactions v2 (KIP-890 part 2) with raw requests. Java and Go clients use it, but no stock Python client does.
 
-Every expectation also holds on Apache Kafka 4.3.1, unless a test calls `sealog_only`.
+Every expectation also holds on Apache Kafka 4.4.0, unless a test calls `sealog_only`.
 """
 
 from collections.abc import Callable
