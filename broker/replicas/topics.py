@@ -19,7 +19,6 @@ from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.records import RangeRecord
 from broker.metadata.restored import FIRST_GROUP_FIELD
 from broker.metadata.topic import Rules
-from broker.replicas.deleted_sequences import DeletedSequences
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
 from storage.log.replicated.replica import RangeReplica
@@ -104,7 +103,6 @@ class RangeTopics:
         self.shard_groups: list[int] = []
         """The Raft group of each coordinator shard. Empty until this node has their records."""
         self.partition_count = 0
-        self.deleted_sequences = DeletedSequences()
         self._ranges_of: dict[str, set[int]] = {}
         self.replica_of = replica_of
         self._records: dict[str, dict[str, Any]] = {}
@@ -310,7 +308,6 @@ class RangeTopics:
         self.on_dropped(topic)
         for partition in topic.partitions:
             self._groups.pop(partition, None)
-            self.deleted_sequences.remember(partition)
             partition.wake()  # waiting fetches answer that the topic is gone
 
     # Events from local replicas.

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
-from typing import Final
 
 from broker.metadata import moves, succession
 from broker.metadata.assignment import replication_factor
@@ -27,18 +26,13 @@ from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.range_summaries import RangeSummaries, RangeSummary
+from broker.replicas.sequence_gaps import SequenceGaps
 from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
-from wire.records.batch import BatchHeader
-
-RECENT_LEADERSHIP_MS: Final = 60_000
-"""How long a leadership counts as recent; see `RangesView.became_leader_recently`."""
-REORDER_GRACE_MS: Final = 5_000
-"""How long a new leader accepts a transaction's batches out of order; see `RangesView.tolerates_reordering`."""
 
 
 class RangesView:
@@ -69,6 +63,7 @@ class RangesView:
         self.node_id = node_id
         self.has_peers = has_peers
         """False if the node runs without `--peers`, so that no other node can join it."""
+        self.sequence_gaps = SequenceGaps(has_peers=has_peers)
         self._clock = clock
         self._topics = topics
         self._replica_manager = replica_manager
@@ -207,29 +202,6 @@ class RangesView:
     def is_held(self, partition: Partition) -> bool:
         """Return whether this node is transferring the leadership of the partition's range."""
         return self._topics.group_of(partition) in self._replica_manager.handed_over
-
-    def became_leader_recently(self, partition: Partition) -> bool:
-        """Return whether clients may still have batches in flight to the partition's previous leader."""
-        return self._took_over_within(partition, RECENT_LEADERSHIP_MS)
-
-    def continues_deleted_topic(self, partition: Partition, header: BatchHeader) -> bool:
-        """Return whether the batch is known to follow its producer's last one to a deleted topic of the same name."""
-        return self._topics.deleted_sequences.is_continued_by(partition, header)
-
-    def tolerates_reordering(self, partition: Partition) -> bool:
-        """Whether this node became the leader so recently that a transaction's batches may arrive out of order."""
-        return self._took_over_within(partition, REORDER_GRACE_MS)
-
-    def _took_over_within(self, partition: Partition, period_ms: int) -> bool:
-        """Return whether this node succeeded another leader of the partition less than `period_ms` ago."""
-        hosted = self._hosted(partition)
-        if hosted is None:
-            return False
-        if partition.log.term == 1 and not hosted.record.parents:
-            # Nobody led a new range before, so no earlier batch can be in flight elsewhere. A producer that continues
-            # with the sequence numbers of a deleted topic of the same name must not be made to wait for one.
-            return False
-        return self._clock.monotonic_ms() - hosted.leader_since_monotonic_ms < period_ms
 
     def replica_wait(self, partition: Partition, min_insync_replicas: int) -> ReplicaWait | None:
         """Check `min.insync.replicas` before an `acks=all` write to a partition that this node leads.

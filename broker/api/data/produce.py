@@ -18,7 +18,6 @@ from broker.net.call import Call, Steps, stepwise
 from broker.net.pacing import BUDGET_US
 from broker.replicas.topics import ReplicatedTopic
 from broker.replicas.transactions.read_barrier import prepared_transactions
-from broker.replicas.view import RangesView
 from storage.segment.layout import Appended
 from storage.segment.producers import SequenceGap, SequenceOverlap
 from txn.core.identities import wrong_producer
@@ -170,10 +169,7 @@ def _append(
             # Under transactions v2 no gap is forgiven, so no later batch can take the place of the first.
             is_first = not header.base_sequence and (not txn_seq or call.version < IMPLICIT_ADD_VERSION)
         except SequenceGap as gap:
-            if transaction is None:
-                _forgive_plain_gap(state.view, partition, header, gap, overtakes=overtakes)
-            else:
-                _forgive_gap(node, state, partition, transaction, gap, overtakes=overtakes)
+            _forgive_gap(node, state, partition, header, transaction, gap, overtakes=overtakes)
             appended, is_first = log.append(part.index, header, records, txn_seq=txn_seq), True
         if is_first:
             state.first_batches.append((log, retried_batches.remember(call, key, part.index, header)))
@@ -226,23 +222,6 @@ def _rejected(
     return result
 
 
-def _forgive_plain_gap(
-    view: RangesView, partition: Partition, header: BatchHeader, gap: SequenceGap, *, overtakes: bool
-) -> None:
-    """Raise the error for a gap before a non-transactional batch, unless the producer's state may have expired.
-
-    Shortly after a leader change, a sequence gap gets NOT_ENOUGH_REPLICAS, which makes clients resend everything in
-    order. librdkafka may send a batch to the new leader before it has requeued the previous one, which failed at
-    the old leader. On OUT_OF_ORDER_SEQUENCE_NUMBER it would renumber all its batches under a new epoch, and
-    duplicate those that are in doubt in any partition. A transactional producer would abort, so `_forgive_gap` treats
-    it the same way.
-    """
-    is_new_leader = view.became_leader_recently(partition)
-    may_overtake = overtakes or (is_new_leader and not view.continues_deleted_topic(partition, header))
-    if may_overtake or header.producer_id in partition.producers.states:
-        raise KafkaError(ErrorCode.not_enough_replicas, gap.message) if is_new_leader else gap
-
-
 def _not_joined(
     state: ProduceState, partition: Partition, producer: tuple[int, int], joined: Writer | None
 ) -> KafkaError:
@@ -263,27 +242,29 @@ def _forgive_gap(
     node: NodeContext,
     state: ProduceState,
     partition: Partition,
-    transaction: Writer,
+    header: BatchHeader,
+    transaction: Writer | None,
     gap: SequenceGap,
     *,
     overtakes: bool,
 ) -> None:
-    """Drop the producer's sequence numbers if the gap may be due to lost batches of an aborted transaction.
+    """Let the producer continue after a gap that its expired state, or lost batches of an aborted transaction, explain.
 
-    Under transactions v1 the producer keeps its epoch, and continues after the last batch that was acknowledged. If
-    the partition does not know it, all its batches were lost or its state has expired.
+    Under transactions v1 the producer keeps its epoch, and continues after the last batch that was acknowledged. Under
+    transactions v2 each transaction starts at sequence 0.
 
     Raises:
-        KafkaError: The error for the gap in any other case. See `_forgive_plain_gap` for NOT_ENOUGH_REPLICAS.
+        KafkaError: NOT_ENOUGH_REPLICAS, which clients retry, if the missing batch may still arrive. Otherwise `gap`.
     """
-    is_unknown = transaction.key[0] not in partition.producers.states
-    may_be_lost = is_unknown or node.participants.follows_loss(partition, transaction)
-    may_continue = may_be_lost and not overtakes and state.call.version < IMPLICIT_ADD_VERSION
-    if state.view.tolerates_reordering(partition) and (state.view.has_peers or not may_continue):
+    is_explained = header.producer_id not in partition.producers.states
+    if transaction is not None:
+        may_be_lost = is_explained or node.participants.follows_loss(partition, transaction)
+        is_explained = may_be_lost and state.call.version < IMPLICIT_ADD_VERSION
+    if state.view.sequence_gaps.needs_retry(partition, header):
         raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
-    if not may_continue:
+    if overtakes or not is_explained:
         raise gap
-    partition.producers.forget(transaction.key[0])
+    partition.producers.forget(header.producer_id)
 
 
 def _check_duplicate(partition: Partition, key: TxnKey, appended: Appended) -> None:

@@ -120,8 +120,8 @@ def test_a_producer_continues_in_a_recreated_topic_whose_leader_has_changed() ->
 
     overtaking = brokers.produce("t", batch(b"c", producer_id=7, epoch=0, sequence=2))
     assert overtaking.error_code is ErrorCode.not_enough_replicas
-    result = brokers.produce("t", batch(b"b", producer_id=7, epoch=0, sequence=1))
-    assert (result.error_code, result.base_offset) == (ErrorCode.none, 0)
+    results = [brokers.produce("t", batch(b"b", producer_id=7, epoch=0, sequence=1)) for _ in range(2)]
+    assert [result.base_offset for result in results] == [-1, 0]
 
 
 @pytest.mark.parametrize("restart", [False, True])

@@ -6,8 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.replicas.view import REORDER_GRACE_MS
 from raftish.core.raft import NotNow
+from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import Transactor
 from tests.support.sim.deployment import produced, send_produce
@@ -43,6 +43,14 @@ class Scene:
     def produce(self, client, sequence):
         return self.result(client, self.send(client, sequence))
 
+    def change_leader(self):
+        """Transfer the leadership, and return clients of the old and the new leader."""
+        cluster, target = self.cluster, (self.leader + 1) % 3
+        cluster.members[self.leader].leaderships.transfer_leadership(self.group, target)
+        cluster.run_until(lambda: cluster.members[target].host.groups[self.group].raft.is_leader)
+        cluster.advance(30)
+        return cluster.client(self.leader), cluster.client(target)
+
 
 @pytest.mark.parametrize("transactional", [False, True])
 @pytest.mark.parametrize("first", [0, 5], ids=["new", "expired"])
@@ -67,19 +75,31 @@ def test_producer_whose_state_expired_continues_on_the_same_connection():
     assert scene.produce(client, 1).base_offset == 1
 
 
-@pytest.mark.parametrize("retries", [True, False])
-def test_new_leader_waits_for_the_first_batch_of_a_transaction_v1(retries):
-    scene = Scene(transactional=True)
-    cluster, target = scene.cluster, (scene.leader + 1) % 3
-    cluster.members[scene.leader].leaderships.transfer_leadership(scene.group, target)
-    cluster.run_until(lambda: cluster.members[target].host.groups[scene.group].raft.is_leader)
-    cluster.advance(30)
-    old, new = cluster.client(scene.leader), cluster.client(target)
-    assert scene.produce(old, 0).error_code is ErrorCode.not_leader_or_follower
-    assert scene.produce(new, 1).error_code is ErrorCode.not_enough_replicas
-    if retries:
-        assert [scene.produce(new, at).base_offset for at in range(2)] == [0, 1]
-    else:
-        # The first batch may belong to a transaction that was aborted.
-        cluster.advance(REORDER_GRACE_MS)
-        assert scene.produce(new, 1).base_offset == 0
+@pytest.mark.parametrize("transactional", [False, True])
+@pytest.mark.parametrize("written", [0, 2], ids=["unknown", "known"])
+def test_batch_that_overtakes_one_to_the_old_leader_is_resent_in_order(transactional, written):
+    scene = Scene(transactional=transactional)
+    for sequence in range(written):
+        assert scene.produce(scene.cluster.client(scene.leader), sequence).base_offset == sequence
+    old, new = scene.change_leader()
+    assert scene.produce(old, written).error_code is ErrorCode.not_leader_or_follower
+    for ahead in (1, 2):
+        assert scene.produce(new, written + ahead).error_code is ErrorCode.not_enough_replicas
+    for sequence in range(written, written + 3):
+        assert scene.produce(new, sequence).base_offset == sequence
+    assert scene.produce(new, 100).error_code is ErrorCode.out_of_order_sequence_number
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+def test_new_leader_accepts_the_first_retry_of_a_producer_whose_state_expired(transactional):
+    scene = Scene(transactional=transactional)
+    _, new = scene.change_leader()
+    assert {scene.produce(new, at).error_code for at in (5, 6)} == {ErrorCode.not_enough_replicas}
+    assert [scene.produce(new, at).base_offset for at in (5, 6)] == [0, 1]
+
+
+def test_restarted_single_broker_accepts_a_producer_whose_state_expired_at_once():
+    broker = Deployment(1)
+    broker.create("t")
+    broker.restart()
+    assert broker.produce("t", batch(b"v", producer_id=7, epoch=0, sequence=5)).base_offset == 0

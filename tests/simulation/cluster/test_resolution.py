@@ -176,9 +176,10 @@ def test_producer_of_transactions_v1_continues_after_its_lost_batches():
         scene.reboot(scene.leader, scene.third)
         cluster.whole()
         list(producer.end(False))
-        cluster.advance(6_000)  # A new leader first waits for batches that may have been overtaken.
         list(producer.add([scene.place]))
-        return producer.produce(scene.place, [b"next"])
+        sequence = producer.take(scene.place, [b"next"])
+        assert producer.produce(scene.place, [b"next"], sequence=sequence) is ErrorCode.not_enough_replicas
+        return producer.produce(scene.place, [b"next"], sequence=sequence)
 
     assert scenario() is ErrorCode.none
     with txn_mutants.refuses_sequence_gaps_after_a_loss():

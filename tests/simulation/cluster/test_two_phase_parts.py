@@ -282,7 +282,6 @@ def test_out_of_order_batch_gets_a_retriable_error_just_after_a_failover():
     while code is None:
         code = one.produce(place, [b"ahead"], sequence=ahead)
     assert code is ErrorCode.not_enough_replicas
-    cluster.advance(10_000)
     assert one.produce(place, [b"ahead"], sequence=ahead) is ErrorCode.out_of_order_sequence_number
 
 

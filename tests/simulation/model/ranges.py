@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from broker.api.data import produce, produce_response
 from broker.metadata import succession
 from broker.metadata.records import RangeRecord
+from broker.replicas.sequence_gaps import SequenceGaps
 from broker.replicas.transactions.participants import RangeParticipants
 from broker.replicas.transactions.read_barrier import ReadBarrier, prepared_transactions
 from storage.log.partition_transactions import PartitionTransactions
@@ -216,8 +217,9 @@ class Node:
     def group_has_committed_in_term(self, group: int) -> bool:
         return True
 
-    def tolerates_reordering(self, partition: Partition) -> bool:
-        return False  # It would only turn an error into a retry.
+    @property
+    def sequence_gaps(self) -> SequenceGaps:
+        return SequenceGaps(has_peers=False)  # Peers would only add a retry.
 
     def loss_terms(self, group: int) -> LossTerms:
         return succession.loss_terms(self._leader.record.value, self._leader.loss_term)

@@ -92,8 +92,6 @@ class SimRanges:
         self.members, self.lives = {}, {}
         self.cut: set[tuple[int, int]] = set()
         self.loss = 0.0
-        self.is_calm = False
-        """Random faults, splits and merges pause while this is set."""
         self.fatal: list[Exception] = []
         self.bucket = SimBucket(seed)
         self.told: dict[int, tuple[int, ...]] = {}

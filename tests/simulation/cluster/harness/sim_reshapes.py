@@ -51,8 +51,7 @@ class AtRandomMoments:
     def _step(self):
         if not self.is_over:
             self._next()
-            if not self.cluster.is_calm:
-                self.act()
+            self.act()
 
     def end(self):
         self.is_over = True

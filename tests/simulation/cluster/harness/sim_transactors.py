@@ -6,7 +6,6 @@ from collections import Counter
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.topics import AbsentRange
-from broker.replicas.view import REORDER_GRACE_MS
 from tests.simulation.cluster.harness.sim_ranges import WAIT_MS, SimRanges, headers_and_values
 from tests.support.sim.node import batch
 from tests.support.sim.routing import coordinator_key, shard_settings
@@ -172,21 +171,7 @@ class Transactor:
 
     def write(self, partition, values):
         sequence = self.take(partition, values)
-        cluster, refusals = self.cluster, 0
-
-        def attempt():
-            nonlocal refusals
-            code = self.produce(partition, values, sequence=sequence)
-            refusals += code is ErrorCode.not_enough_replicas
-            if refusals > REORDER_GRACE_MS // RETRY_MS and code is not ErrorCode.none:
-                # A leader accepts a gap in the sequence numbers only after it has led for the grace period.
-                refusals, cluster.is_calm = 0, True
-                cluster.advance(2 * REORDER_GRACE_MS)
-                cluster.is_calm = False
-                return self.produce(partition, values, sequence=sequence)
-            return code
-
-        yield from self._until(attempt)
+        yield from self._until(lambda: self.produce(partition, values, sequence=sequence))
 
     def ask_group(self, request):
         """Send a multi-producer transaction request, retrying until a response arrives, and return the response."""
@@ -507,9 +492,9 @@ def live_through_faults(
         if not faults_go_on:
             return
         writes, now_ms = sum(one.count for one in transactors), cluster.scheduler.now_ms()
-        if writes != progress[0] and not cluster.is_calm:
+        if writes != progress[0]:
             progress = writes, now_ms
-        elif cluster.is_calm or now_ms - progress[1] > STALL_MS:
+        elif now_ms - progress[1] > STALL_MS:
             # Faults that come faster than elections would only burn CPU.
             progress = writes, now_ms + STALL_MS
             cluster.heal()

@@ -19,9 +19,8 @@ class View:
 
     node_id = 1
 
-    def __init__(self, leader, in_sync=(1, 2, 3), *, is_new=False):
+    def __init__(self, leader, in_sync=(1, 2, 3)):
         self.leader = leader
-        self.is_new = is_new
         self.in_sync = in_sync
 
     def brokers(self):
@@ -42,17 +41,8 @@ class View:
     def down_nodes(self):
         return ()
 
-    def became_leader_recently(self, partition):
-        return self.is_new
-
     def confirm_leadership(self, partitions, done):
         return False
-
-    def continues_deleted_topic(self, partition, header):
-        return False
-
-    def tolerates_reordering(self, partition):
-        return self.is_new
 
     def is_held_for_split_or_merge(self, partition):
         return False
@@ -265,34 +255,3 @@ def test_preferred_read_replica_is_in_sync_and_has_the_offset(world, client, in_
     show(world, View(1, in_sync))
     _, result = fetch(world, client, 11, rack="b", offset=offset)
     assert int(result.preferred_read_replica) == chosen
-
-
-# -- sequence gaps after a leader change
-
-
-def send(client, producer_id, sequence, *, epoch=0):
-    data = batch(b"v", producer_id=producer_id, epoch=epoch, sequence=sequence)
-    answer = client.ask(ApiKey.PRODUCE, 9, **produce_fields("t", {1: data}))
-    return answer.responses[0].partition_responses[0].error_code
-
-
-@pytest.mark.parametrize("known", [True, False])
-def test_sequence_gap_gets_retriable_error_while_leader_is_new(world, client, known):
-    show(world, View(1, is_new=True))
-    producer_id = 1000 + known
-    first = 5 if known else 0
-    if known:
-        for sequence in range(first):
-            assert send(client, producer_id, sequence) is ErrorCode.none
-    # A race in librdkafka: the preceding batch failed at the previous leader and is resent after this one.
-    assert send(client, producer_id, first + 1) is ErrorCode.not_enough_replicas
-    assert send(client, producer_id, first) is ErrorCode.none
-    assert send(client, producer_id, first + 1) is ErrorCode.none
-    assert send(client, producer_id, 1, epoch=1) is ErrorCode.not_enough_replicas
-    # A retry cannot fix an old sequence number that is no longer recognized as a duplicate.
-    for sequence in range(2, 9):
-        send(client, producer_id, first + sequence)
-    assert send(client, producer_id, 0) is ErrorCode.out_of_order_sequence_number
-    show(world, View(1))
-    assert send(client, producer_id, 100) is ErrorCode.out_of_order_sequence_number
-    assert send(client, producer_id + 10, 100) is ErrorCode.none
