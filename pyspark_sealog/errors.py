@@ -37,3 +37,10 @@ class TableError(SealogError):
 
 class BatchConflictError(SealogError):
     """The batch id is already committed, and the sink cannot prove that it was committed with this batch."""
+
+
+def timed_out(action: str, timeout_s: float, last: Exception) -> SealogError:
+    """The error for an action that was retried for `kafka.default.api.timeout.ms`."""
+    return SealogError(
+        f"{action} did not succeed within {timeout_s:g} s (kafka.default.api.timeout.ms): {last}"
+    )

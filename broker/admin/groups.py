@@ -9,10 +9,12 @@ from typing import Any
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, ask_coordinators, check
-from broker.admin.offsets import TopicPartition, list_offsets
+from broker.admin.offsets import list_offsets
+from broker.admin.survey import ask_coordinators
 from broker.groups.consumer.embedded import MalformedProtocol, read_assignment
 from wire.apis import ApiKey
+from wire.client.metadata import TopicPartition
+from wire.client.routing import Client, check
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -70,7 +72,7 @@ class _Group(Struct):
     offsets: dict[TopicPartition, int]
 
 
-async def list_groups(client: AdminClient) -> list[GroupSummary]:
+async def list_groups(client: Client) -> list[GroupSummary]:
     """Summarize every group that the caller may describe, sorted by name."""
 
     async def of_node(_: int, address: str) -> list[_Group]:
@@ -86,7 +88,7 @@ async def list_groups(client: AdminClient) -> list[GroupSummary]:
     return await client.retrying(attempt)
 
 
-async def describe_group(client: AdminClient, name: str) -> GroupDetail:
+async def describe_group(client: Client, name: str) -> GroupDetail:
     """Describe one group. Raises KafkaError(GROUP_ID_NOT_FOUND) if it has neither members nor offsets."""
 
     async def attempt() -> GroupDetail:
@@ -99,7 +101,7 @@ async def describe_group(client: AdminClient, name: str) -> GroupDetail:
 
 
 async def _describe(
-    client: AdminClient, coordinator: str, names: list[str], *, skip_denied: bool = False
+    client: Client, coordinator: str, names: list[str], *, skip_denied: bool = False
 ) -> list[_Group]:
     """Groups that do not exist are left out. With `skip_denied`, so are those that the caller may not describe."""
     if not names:
@@ -127,7 +129,7 @@ async def _describe(
     for one in (await client.request(coordinator, ApiKey.OFFSET_FETCH, groups=wanted)).groups:
         check(one.error_code)
         groups[one.group_id].offsets = {
-            (topic.name, partition.partition_index): partition.committed_offset
+            TopicPartition(topic.name, partition.partition_index): partition.committed_offset
             for topic in one.topics
             for partition in topic.partitions
             if partition.committed_offset >= 0
@@ -145,7 +147,11 @@ def _member(member: Any, partitions: list[TopicPartition]) -> Member:
 
 
 def _assigned(member: Any) -> list[TopicPartition]:
-    return [(one.topic_name, index) for one in member.assignment.topic_partitions for index in one.partitions]
+    return [
+        TopicPartition(one.topic_name, index)
+        for one in member.assignment.topic_partitions
+        for index in one.partitions
+    ]
 
 
 def _assigned_classic(protocol_type: str, member: Any) -> list[TopicPartition]:
@@ -155,10 +161,10 @@ def _assigned_classic(protocol_type: str, member: Any) -> list[TopicPartition]:
         by_topic, _ = read_assignment(bytes(member.member_assignment))
     except MalformedProtocol:
         return []  # The bytes are the clients' own business, and are empty during a rebalance.
-    return [(topic, index) for topic, indexes in by_topic.items() for index in indexes]
+    return [TopicPartition(topic, index) for topic, indexes in by_topic.items() for index in indexes]
 
 
-async def _with_lag(client: AdminClient, groups: Collection[_Group]) -> list[GroupDetail]:
+async def _with_lag(client: Client, groups: Collection[_Group]) -> list[GroupDetail]:
     owners = {
         group.name: {at: member.client_id for member in group.members for at in member.partitions}
         for group in groups
@@ -199,7 +205,7 @@ async def _with_lag(client: AdminClient, groups: Collection[_Group]) -> list[Gro
     return details
 
 
-async def commit_offsets(client: AdminClient, name: str, offsets: Mapping[TopicPartition, int]) -> None:
+async def commit_offsets(client: Client, name: str, offsets: Mapping[TopicPartition, int]) -> None:
     """Set a group's committed offsets. Raises KafkaError(NON_EMPTY_GROUP) while the group has members."""
     by_topic = defaultdict(list)
     for (topic, index), offset in offsets.items():
@@ -218,7 +224,7 @@ async def commit_offsets(client: AdminClient, name: str, offsets: Mapping[TopicP
     await client.retrying(attempt)
 
 
-async def delete_group(client: AdminClient, name: str) -> None:
+async def delete_group(client: Client, name: str) -> None:
     """Delete an empty group and its offsets (DeleteGroups)."""
 
     async def attempt() -> None:

@@ -8,12 +8,13 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, survey
+from broker.admin.survey import survey
 from broker.health.monitor import CHECK_INTERVAL_MS, is_leaderless
 from broker.monitoring.problems import Kind, worst_first
 from wire.admin.cluster import Node, Range
 from wire.admin.inspection import DescribeNode, NodeStatus, Problem, Throughput
 from wire.apis import ApiKey
+from wire.client.routing import Client
 
 _RATES: Final = tuple(name for name in Throughput.__struct_fields__ if name != "time_ms")
 
@@ -52,7 +53,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     throughput: list[Throughput]
 
 
-async def describe_cluster(client: AdminClient) -> Overview:
+async def describe_cluster(client: Client) -> Overview:
     """Ask every node for its status. Works without a controller, as long as one bootstrap node answers."""
 
     async def status(address: str | None) -> NodeStatus:

@@ -9,9 +9,9 @@ from typing import Final, Literal
 
 from msgspec import Struct
 
-from broker.admin.client import AdminClient, check
 from wire.admin.inspection import DescribePartition, PartitionState
 from wire.apis import ApiKey
+from wire.client.routing import Client, check
 from wire.records.batch import BATCH_HEADER_SIZE, BatchHeader, parse_header
 from wire.records.encoding import Record, build_batch, iterate_records
 
@@ -47,7 +47,7 @@ class Page(Struct, frozen=True, kw_only=True):
 
 
 async def partition_state(
-    client: AdminClient, leader: str, topic: str, partition: int, start: int = 0, end: int = 0
+    client: Client, leader: str, topic: str, partition: int, start: int = 0, end: int = 0
 ) -> PartitionState:
     """Ask a leader for a partition's offsets, its undecided transactions, and those aborted in [start, end)."""
     request = DescribePartition(topic=topic, partition=partition, start=start, end=end)
@@ -55,7 +55,7 @@ async def partition_state(
     return state
 
 
-async def read_page(client: AdminClient, topic: str, partition: int, offset: int | None, limit: int) -> Page:
+async def read_page(client: Client, topic: str, partition: int, offset: int | None, limit: int) -> Page:
     """Read up to `limit` records, including aborted and undecided ones. Joins no group and commits no offset.
 
     Args:
@@ -64,7 +64,7 @@ async def read_page(client: AdminClient, topic: str, partition: int, offset: int
     return await client.retrying(partial(_read_page, client, topic, partition, offset, limit))
 
 
-async def _read_page(client: AdminClient, topic: str, partition: int, offset: int | None, limit: int) -> Page:
+async def _read_page(client: Client, topic: str, partition: int, offset: int | None, limit: int) -> Page:
     leader = (await client.metadata([topic])).leader(topic, partition)
     state = await partition_state(client, leader, topic, partition)
     end = state.high_watermark
@@ -104,7 +104,7 @@ async def _read_page(client: AdminClient, topic: str, partition: int, offset: in
     )
 
 
-async def _fetch(client: AdminClient, leader: str, topic: str, partition: int, offset: int) -> bytes:
+async def _fetch(client: Client, leader: str, topic: str, partition: int, offset: int) -> bytes:
     wanted = {"partition": partition, "fetch_offset": offset, "partition_max_bytes": FETCH_BYTES}
     response = await client.request(
         leader, ApiKey.FETCH, max_bytes=FETCH_BYTES, topics=[{"topic": topic, "partitions": [wanted]}]
@@ -153,7 +153,7 @@ def _outcome(header: BatchHeader, state: PartitionState) -> Outcome:
     return "committed"
 
 
-async def produce(client: AdminClient, topic: str, partition: int, records: Sequence[Record]) -> int:
+async def produce(client: Client, topic: str, partition: int, records: Sequence[Record]) -> int:
     """Write one batch with acks=all, and return its first offset.
 
     The write is not idempotent, so it is never repeated.

@@ -9,9 +9,9 @@ from uuid import UUID
 from msgspec import Struct
 from msgspec.structs import replace
 
-from broker.admin.client import AdminClient
 from wire.admin import restore as messages
 from wire.apis import ApiKey
+from wire.client.routing import Client
 from wire.errors import KafkaError
 
 State = messages.State | Literal["superseded", "failed"]
@@ -44,7 +44,7 @@ class Restorer:
     All methods raise `Unavailable` if the cluster cannot be reached. They are safe to repeat.
     """
 
-    def __init__(self, client: AdminClient, replication_factor: int, config: Mapping[str, str]) -> None:
+    def __init__(self, client: Client, replication_factor: int, config: Mapping[str, str]) -> None:
         self._client = client
         self._replication_factor = replication_factor
         self._config = dict(config)

@@ -1,4 +1,4 @@
-"""Topics: list, describe, create, alter and delete; and their segments: describe, split, merge and seal."""
+"""Topics: list, describe, alter and delete; and their segments: describe, split, merge and seal."""
 
 from __future__ import annotations
 
@@ -9,24 +9,18 @@ from typing import Any, Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient, Metadata, check, survey
-from broker.admin.offsets import (
-    EARLIEST,
-    EARLIEST_LOCAL,
-    EARLIEST_PENDING_UPLOAD,
-    TopicPartition,
-    list_offsets,
-    partitions_of,
-)
+from broker.admin.offsets import list_offsets
+from broker.admin.survey import survey
 from wire.admin import layouts
 from wire.apis import ApiKey
+from wire.client.metadata import EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, Metadata, TopicPartition
+from wire.client.routing import BROKER_TIMEOUT_MS, CHANGE_TIMEOUT_S, Client, check
 from wire.errors import ErrorCode
 
 _TOPIC_RESOURCE: Final = 2
 _SET_ON_TOPIC: Final = 1
 """ConfigSource DYNAMIC_TOPIC_CONFIG."""
 _SET, _DELETE = 0, 1
-_BROKER_TIMEOUT_MS: Final = 30_000
 
 
 class PartitionInfo(Struct, frozen=True, kw_only=True):
@@ -79,14 +73,14 @@ class TopicDetail(Struct, frozen=True, kw_only=True):
     settings: list[Setting]
 
 
-async def list_topics(client: AdminClient) -> list[TopicSummary]:
+async def list_topics(client: Client) -> list[TopicSummary]:
     """Summarize every topic that the caller may describe, sorted by name."""
     metadata = await client.retrying(client.metadata)
     found = await _partition_infos(client, metadata)
     return [_summarize(name, found[name]) for name in sorted(found)]
 
 
-async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
+async def describe_topic(client: Client, topic: str) -> TopicDetail:
     """Describe one topic. Raises KafkaError(UNKNOWN_TOPIC_OR_PARTITION) if it does not exist."""
     metadata = await client.existing(topic)
     partitions = await _with_tiering(
@@ -115,23 +109,23 @@ async def describe_topic(client: AdminClient, topic: str) -> TopicDetail:
 
 
 async def _with_tiering(
-    client: AdminClient, metadata: Metadata, topic: str, partitions: list[PartitionInfo]
+    client: Client, metadata: Metadata, topic: str, partitions: list[PartitionInfo]
 ) -> list[PartitionInfo]:
-    pending = await list_offsets(client, metadata, partitions_of(metadata), EARLIEST_PENDING_UPLOAD)
+    pending = await list_offsets(client, metadata, metadata.leaders, EARLIEST_PENDING_UPLOAD)
     uploaded = {at: offset for at, offset in pending.items() if offset >= 0}
     local = await list_offsets(client, metadata, uploaded, EARLIEST_LOCAL)
     return [
         replace(
             one,
-            local_start_offset=local.get((topic, one.partition)),
-            uploaded_offset=uploaded.get((topic, one.partition)),
+            local_start_offset=local.get(TopicPartition(topic, one.partition)),
+            uploaded_offset=uploaded.get(TopicPartition(topic, one.partition)),
         )
         for one in partitions
     ]
 
 
-async def _partition_infos(client: AdminClient, metadata: Metadata) -> dict[str, list[PartitionInfo]]:
-    everything = partitions_of(metadata)
+async def _partition_infos(client: Client, metadata: Metadata) -> dict[str, list[PartitionInfo]]:
+    everything = metadata.leaders
     starts, stable, sizes = await asyncio.gather(
         list_offsets(client, metadata, everything, EARLIEST),
         list_offsets(client, metadata, everything, read_committed=True),
@@ -141,7 +135,7 @@ async def _partition_infos(client: AdminClient, metadata: Metadata) -> dict[str,
     ends = await list_offsets(client, metadata, stable)
 
     def info(name: str, one: Any) -> PartitionInfo:
-        at = name, one.partition_index
+        at = TopicPartition(name, one.partition_index)
         return PartitionInfo(
             partition=one.partition_index,
             leader=one.leader_id,
@@ -160,7 +154,7 @@ async def _partition_infos(client: AdminClient, metadata: Metadata) -> dict[str,
     }
 
 
-async def _sizes(client: AdminClient, metadata: Metadata) -> dict[int, dict[TopicPartition, int]]:
+async def _sizes(client: Client, metadata: Metadata) -> dict[int, dict[TopicPartition, int]]:
     topics = [
         {"topic": name, "partitions": [one.partition_index for one in topic.partitions]}
         for name, topic in metadata.topics.items()
@@ -169,7 +163,7 @@ async def _sizes(client: AdminClient, metadata: Metadata) -> dict[int, dict[Topi
     async def ask(_: int, address: str) -> dict[TopicPartition, int]:
         response = await client.request(address, ApiKey.DESCRIBE_LOG_DIRS, topics=topics)
         return {
-            (topic.name, one.partition_index): one.partition_size
+            TopicPartition(topic.name, one.partition_index): one.partition_size
             for directory in response.results
             for topic in directory.topics
             for one in topic.partitions
@@ -194,39 +188,19 @@ def _summarize(name: str, partitions: list[PartitionInfo]) -> TopicSummary:
     )
 
 
-async def create_topic(
-    client: AdminClient,
-    topic: str,
-    partitions: int = -1,
-    replication_factor: int = -1,
-    settings: Mapping[str, str] | None = None,
-) -> None:
-    """Create a topic (CreateTopics). -1 selects the broker's default."""
-    entry = {
-        "name": topic,
-        "num_partitions": partitions,
-        "replication_factor": replication_factor,
-        "configs": [{"name": name, "value": value} for name, value in (settings or {}).items()],
-    }
-    response = await client.request(
-        None, ApiKey.CREATE_TOPICS, timeout_s=CHANGE_TIMEOUT_S, topics=[entry], timeout=_BROKER_TIMEOUT_MS
-    )
-    check(response.topics[0].error_code, response.topics[0].error_message)
-
-
-async def delete_topic(client: AdminClient, topic: str) -> None:
+async def delete_topic(client: Client, topic: str) -> None:
     """Delete a topic and its records (DeleteTopics)."""
     response = await client.request(
         None,
         ApiKey.DELETE_TOPICS,
         timeout_s=CHANGE_TIMEOUT_S,
         topic_names=[topic],
-        timeout=_BROKER_TIMEOUT_MS,
+        timeout=BROKER_TIMEOUT_MS,
     )
     check(response.responses[0].error_code, response.responses[0].error_message)
 
 
-async def alter_settings(client: AdminClient, topic: str, changes: Mapping[str, str | None]) -> None:
+async def alter_settings(client: Client, topic: str, changes: Mapping[str, str | None]) -> None:
     """Set topic settings; a value of None restores the default (IncrementalAlterConfigs)."""
     configs = [
         {"name": name, "config_operation": _DELETE if value is None else _SET, "value": value}
@@ -237,16 +211,16 @@ async def alter_settings(client: AdminClient, topic: str, changes: Mapping[str, 
     check(response.responses[0].error_code, response.responses[0].error_message)
 
 
-async def add_partitions(client: AdminClient, topic: str, total: int) -> None:
+async def add_partitions(client: Client, topic: str, total: int) -> None:
     """Grow a topic to `total` partitions (CreatePartitions)."""
     entry = {"name": topic, "count": total, "assignments": None}
     response = await client.request(
-        None, ApiKey.CREATE_PARTITIONS, timeout_s=CHANGE_TIMEOUT_S, topics=[entry], timeout=_BROKER_TIMEOUT_MS
+        None, ApiKey.CREATE_PARTITIONS, timeout_s=CHANGE_TIMEOUT_S, topics=[entry], timeout=BROKER_TIMEOUT_MS
     )
     check(response.results[0].error_code, response.results[0].error_message)
 
 
-async def layout(client: AdminClient, request: layouts.Request) -> layouts.Response:
+async def layout(client: Client, request: layouts.Request) -> layouts.Response:
     """Describe or change a topic's ranges and segments (SealogLayout). Each of these is safe to repeat."""
     response: layouts.Response = await client.ask_controller(ApiKey.SEALOG_LAYOUT, request)
     return response

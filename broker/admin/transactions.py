@@ -8,12 +8,13 @@ from typing import Final
 
 from msgspec import Struct
 
-from broker.admin.client import CHANGE_TIMEOUT_S, AdminClient, ask_coordinators, check
-from broker.admin.offsets import list_offsets, partitions_of
+from broker.admin.offsets import list_offsets
 from broker.admin.records import partition_state
+from broker.admin.survey import ask_coordinators
 from wire.admin import multi_producer
 from wire.admin.inspection import DescribeTransactions, OpenTransaction, PartitionState, Transactions
 from wire.apis import ApiKey
+from wire.client.routing import Client, check
 from wire.errors import ErrorCode, KafkaError
 
 MAX_EXPLAINED_PARTITIONS: Final = 200
@@ -48,7 +49,7 @@ class Diagnosis(Struct, frozen=True, kw_only=True):
     """Partitions without a leader that answers. No consumer can read these."""
 
 
-async def list_transactions(client: AdminClient, query: DescribeTransactions | None = None) -> Transactions:
+async def list_transactions(client: Client, query: DescribeTransactions | None = None) -> Transactions:
     """Collect undecided transactions, oldest first, and recent outcomes, newest first, from all coordinators."""
     request = query or DescribeTransactions()
 
@@ -70,18 +71,18 @@ async def list_transactions(client: AdminClient, query: DescribeTransactions | N
     )
 
 
-async def why_stuck(client: AdminClient, topic: str, partition: int | None = None) -> Diagnosis:
+async def why_stuck(client: Client, topic: str, partition: int | None = None) -> Diagnosis:
     """Find the transaction that holds the last stable offset of each partition of a topic, or of one partition."""
     return await client.retrying(partial(_why_stuck, client, topic, partition))
 
 
-async def _why_stuck(client: AdminClient, topic: str, partition: int | None) -> Diagnosis:
+async def _why_stuck(client: Client, topic: str, partition: int | None) -> Diagnosis:
     metadata = await client.metadata([topic])
     if partition not in (None, *range(len(metadata.partitions(topic)))):
         raise KafkaError(
             ErrorCode.unknown_topic_or_partition, f"topic {topic!r} has no partition {partition}"
         )
-    wanted = sorted(at for at in partitions_of(metadata) if partition in (None, at[1]))
+    wanted = sorted(at for at in metadata.leaders if partition in (None, at[1]))
     stable = await list_offsets(client, metadata, wanted, read_committed=True)
     ends = await list_offsets(client, metadata, stable)
     suspects = [at[1] for at in wanted if at in ends and stable[at] < ends[at]]
@@ -120,7 +121,7 @@ def _blocked(index: int, state: PartitionState, known: Transactions) -> BlockedP
 
 
 async def abort_transaction(
-    client: AdminClient, transactional_id: str, sequence: int | None = None
+    client: Client, transactional_id: str, sequence: int | None = None
 ) -> OpenTransaction:
     """Abort an undecided transaction and fence its producer, as its timeout would.
 
@@ -146,7 +147,7 @@ async def abort_transaction(
         raise KafkaError(ErrorCode.invalid_txn_state, f"transactional id {transactional_id!r} has {which}")
     if (member := found.member_of) is not None:
         request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
-        if not (await ask_sink(client, request)).repeated:
+        if not (await client.ask_sink(request)).repeated:
             return found
     elif not await _abort_at_a_partition(client, found):
         await _abort_at_the_coordinator(client, found)
@@ -164,7 +165,7 @@ async def abort_transaction(
     raise KafkaError(ErrorCode.invalid_txn_state, f"the transaction of {transactional_id!r} {problem}")
 
 
-async def _abort_at_a_partition(client: AdminClient, found: OpenTransaction) -> bool:
+async def _abort_at_a_partition(client: Client, found: OpenTransaction) -> bool:
     """Abort as `kafka-transactions.sh abort` does (WriteTxnMarkers, KIP-664).
 
     Returns False if no leader has an undecided record of the transaction, which that request needs.
@@ -190,20 +191,7 @@ async def _abort_at_a_partition(client: AdminClient, found: OpenTransaction) -> 
     return False
 
 
-async def ask_sink(client: AdminClient, request: multi_producer.Request) -> multi_producer.Response:
-    """Send a request about a multi-producer transaction to its sink's coordinator. Each is safe to repeat."""
-
-    async def attempt() -> multi_producer.Response:
-        coordinator = await client.coordinator(request.sink, transactional=True)
-        response: multi_producer.Response = await client.private_request(
-            coordinator, ApiKey.SEALOG_MULTI_PRODUCER, request, timeout_s=CHANGE_TIMEOUT_S
-        )
-        return response
-
-    return await client.retrying(attempt)
-
-
-async def _abort_at_the_coordinator(client: AdminClient, found: OpenTransaction) -> None:
+async def _abort_at_the_coordinator(client: Client, found: OpenTransaction) -> None:
     name = found.transactional_id
     coordinator = await client.retrying(partial(client.coordinator, name, transactional=True))
     still_open = await list_transactions(client, DescribeTransactions(transactional_id=name))

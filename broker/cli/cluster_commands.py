@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import click
 
-from broker.admin.client import AdminClient
 from broker.admin.overview import describe_cluster
 from broker.cli.admin.common import EXIT_REFUSED, confirm, json_option, print_json, printable, yes_option
 from broker.cli.cluster_progress import coming_in, follow, going_out
@@ -12,6 +11,7 @@ from broker.cli.cluster_render import draw
 from broker.cli.connect import admin_command
 from wire.admin.cluster import Add, Drain, Remove, Request, Response, Status
 from wire.apis import ApiKey
+from wire.client.routing import Client
 
 node_argument = click.argument("node", type=click.IntRange(min=0))
 wait_option = click.option(
@@ -35,7 +35,7 @@ def cluster() -> None:
 )
 @json_option
 @admin_command
-async def status(client: AdminClient, every_range: bool, show_plan: bool, as_json: bool) -> int:
+async def status(client: Client, every_range: bool, show_plan: bool, as_json: bool) -> int:
     """Show the cluster's nodes, replicas and problems. Exits with 1 unless it is healthy.
 
     Every node is asked for its own view, so this also works while the cluster has no controller.
@@ -65,7 +65,7 @@ async def status(client: AdminClient, every_range: bool, show_plan: bool, as_jso
 @json_option
 @admin_command
 async def add(
-    client: AdminClient,
+    client: Client,
     node: int,
     peer: str,
     rack: str,
@@ -90,7 +90,7 @@ async def add(
 @dry_run_option
 @json_option
 @admin_command
-async def drain(client: AdminClient, node: int, undo: bool, dry_run: bool, as_json: bool) -> None:
+async def drain(client: Client, node: int, undo: bool, dry_run: bool, as_json: bool) -> None:
     """Move leaderships off NODE, and the replicas that another node can take. Use this before a long downtime."""
     said = f"node {node} is no longer drained" if undo else f"node {node} is being drained"
     await _change(client, Drain(node=node, undo=undo, dry_run=dry_run), said, as_json)
@@ -106,7 +106,7 @@ async def drain(client: AdminClient, node: int, undo: bool, dry_run: bool, as_js
 @json_option
 @admin_command
 async def remove(
-    client: AdminClient,
+    client: Client,
     node: int,
     cancel: bool,
     wait: bool,
@@ -157,7 +157,7 @@ def recover_unsafe(data: str, accept_data_loss: bool, replace_lost_ranges: bool,
     recover(data, as_json=as_json, accept_data_loss=accept_data_loss, replace_lost=replace_lost_ranges)
 
 
-async def _change(client: AdminClient, request: Request, said: str, as_json: bool) -> None:
+async def _change(client: Client, request: Request, said: str, as_json: bool) -> None:
     response: Response = await client.ask_controller(ApiKey.SEALOG_CLUSTER, request)
     if as_json:
         print_json({"changed": response.changed, "plan": response.plan})

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 import click
 
-from broker.admin.client import AdminClient, Unavailable
 from broker.cli.admin.common import counted
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.node_registry import NodeState
 from wire.admin.cluster import Response, Status
 from wire.apis import ApiKey
+from wire.client.routing import Client, Unavailable
 from wire.errors import KafkaError
 
 POLL_S = 0.5
@@ -65,7 +65,7 @@ def going_out(node: int, seen: Response) -> Stage:
 
 
 async def follow(
-    client: AdminClient, stage: Callable[[int, Response], Stage], node: int, timeout_s: float, as_json: bool
+    client: Client, stage: Callable[[int, Response], Stage], node: int, timeout_s: float, as_json: bool
 ) -> None:
     """Poll any reachable node and print each new stage. The command fails if the last is not reached in time.
 

@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import click
 
-from broker.admin.client import AdminClient, Unavailable
-from broker.admin.tcp import TcpTransport
 from broker.cli.diagnosis import connection_hint
 from broker.config.listeners import split_address
 from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, read_properties
+from wire.client.routing import Client, Unavailable
+from wire.client.tcp import TcpTransport
 from wire.errors import ErrorCode, KafkaError
 
 RETRY_S: Final = 10.0
@@ -90,7 +90,7 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
         servers = split_servers(bootstrap_server)
         try:
             with closing(TcpTransport(security)) as transport, asyncio.Runner() as runner:
-                running = operation(AdminClient(transport, servers, retry_s=RETRY_S), **options)
+                running = operation(Client(transport, servers, retry_s=RETRY_S), **options)
                 # `runner.run` turns Ctrl-C into a cancellation, which a command that reads the terminal never sees.
                 exit_code = runner.get_loop().run_until_complete(running)
         except KafkaError as error:

@@ -7,11 +7,11 @@ import shutil
 import click
 
 from broker.admin import topics
-from broker.admin.client import AdminClient
 from broker.cli.admin.common import json_option, print_json, report
 from broker.cli.connect import admin_command
 from broker.cli.layout_render import draw, plan
 from wire.admin.layouts import Describe, Merge, Response, Seal, Split
+from wire.client.routing import Client
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -25,7 +25,7 @@ from wire.errors import ErrorCode, KafkaError
 )
 @json_option
 @admin_command
-async def layout(client: AdminClient, topic: str, show_plan: bool, as_json: bool) -> None:
+async def layout(client: Client, topic: str, show_plan: bool, as_json: bool) -> None:
     """Draw the segments of TOPIC: its ranges over time, with states, sizes and open transactions."""
     response = await topics.layout(client, Describe(topic=topic))
     if as_json:
@@ -45,7 +45,7 @@ async def layout(client: AdminClient, topic: str, show_plan: bool, as_json: bool
 )
 @json_option
 @admin_command
-async def split(client: AdminClient, topic: str, at: str | None, into: int | None, as_json: bool) -> None:
+async def split(client: Client, topic: str, at: str | None, into: int | None, as_json: bool) -> None:
     """Split ranges of TOPIC while it is in use. Clients keep running; their writes may be delayed briefly."""
     if (at is None) == (into is None):
         raise click.UsageError("give either --at or --into")
@@ -64,7 +64,7 @@ async def split(client: AdminClient, topic: str, at: str | None, into: int | Non
 )
 @json_option
 @admin_command
-async def merge(client: AdminClient, topic: str, span: str, as_json: bool) -> None:
+async def merge(client: Client, topic: str, span: str, as_json: bool) -> None:
     """Merge neighbouring ranges of TOPIC into one while it is in use.
 
     If the ranges are on different nodes, their replicas are moved first. The merge continues if this command is
@@ -91,7 +91,7 @@ async def merge(client: AdminClient, topic: str, span: str, as_json: bool) -> No
 )
 @json_option
 @admin_command
-async def seal(client: AdminClient, topic: str, partition: int | None, as_json: bool) -> None:
+async def seal(client: Client, topic: str, partition: int | None, as_json: bool) -> None:
     """Seal the active segments of TOPIC and start new ones. Open transactions are not affected."""
     if partition is not None:
         partitions = [partition]

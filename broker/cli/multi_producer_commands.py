@@ -6,11 +6,10 @@ from datetime import UTC, datetime
 
 import click
 
-from broker.admin.client import AdminClient
-from broker.admin.transactions import ask_sink
 from broker.cli.admin.common import confirm, json_option, print_json, printable, report, yes_option
 from broker.cli.connect import admin_command
 from wire.admin.multi_producer import Abort, Commit, Describe, Member, Response
+from wire.client.routing import Client
 
 
 @click.group("multi-producer")
@@ -22,9 +21,9 @@ def multi_producer() -> None:
 @click.argument("sink")
 @json_option
 @admin_command
-async def describe(client: AdminClient, sink: str, as_json: bool) -> None:
+async def describe(client: Client, sink: str, as_json: bool) -> None:
     """Show the last committed batch of SINK and its undecided batches."""
-    response = await ask_sink(client, Describe(sink=sink))
+    response = await client.ask_sink(Describe(sink=sink))
     if as_json:
         print_json(
             {
@@ -64,7 +63,7 @@ async def describe(client: AdminClient, sink: str, as_json: bool) -> None:
 @json_option
 @admin_command
 async def commit(
-    client: AdminClient,
+    client: Client,
     sink: str,
     batch: int,
     attempt: str,
@@ -75,7 +74,7 @@ async def commit(
     """Commit BATCH of SINK with the given members."""
     winners = tuple(map(_member, members))
     confirm(f"Commit batch {batch} of sink {sink} with {len(winners)} member(s), and abort all others?", yes)
-    response = await ask_sink(client, Commit(sink=sink, batch=batch, attempt=attempt, members=winners))
+    response = await client.ask_sink(Commit(sink=sink, batch=batch, attempt=attempt, members=winners))
     report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "committed"))
 
 
@@ -86,10 +85,10 @@ async def commit(
 @yes_option
 @json_option
 @admin_command
-async def abort(client: AdminClient, sink: str, batch: int, attempt: str, yes: bool, as_json: bool) -> None:
+async def abort(client: Client, sink: str, batch: int, attempt: str, yes: bool, as_json: bool) -> None:
     """Discard ATTEMPT at BATCH of SINK."""
     confirm(f"Discard the records of attempt {attempt} at batch {batch} of sink {sink}?", yes)
-    response = await ask_sink(client, Abort(sink=sink, batch=batch, attempt=attempt))
+    response = await client.ask_sink(Abort(sink=sink, batch=batch, attempt=attempt))
     report(as_json, _batch(response) | {"repeated": response.repeated}, _outcome(response, "discarded"))
 
 

@@ -16,11 +16,12 @@ from broker.config.security_config import (
     SecurityProtocol,
     TlsConfig,
 )
+from wire.addresses import join_address as join_address
+from wire.addresses import split_address as split_address
 
 DEFAULT_LISTENER: Final = "default"
 """The name of the listener that the top-level setting `listen` describes."""
 
-_ADDRESS: Final = re.compile(r"(?:\[([^\]\s]+)\]|([^\s/,\[\]]+)):([0-9]{1,5})")
 _NAME: Final = re.compile(r"[A-Za-z0-9_-]{1,64}")
 
 Address = tuple[str, int]
@@ -45,19 +46,6 @@ class Listener:
     def authenticates(self) -> bool:
         """Whether every client has to prove who it is."""
         return bool(self.mechanisms) or self.client_auth == "required"
-
-
-def split_address(address: str) -> Address:
-    """Split HOST:PORT. An IPv6 host is written in brackets. Raises ValueError."""
-    match = _ADDRESS.fullmatch(address)
-    if match is None or int(match[3]) > 65_535:
-        raise ValueError(f"{address!r} is not HOST:PORT")
-    return match[1] or match[2], int(match[3])
-
-
-def join_address(host: str, port: int) -> str:
-    """The inverse of `split_address`."""
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def is_wildcard(host: str) -> bool:

@@ -14,11 +14,11 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from broker.admin import groups, overview, records, topics, transactions
-from broker.admin.client import AdminClient
 from wire.admin import layouts
+from wire.client.routing import Client
 
 T = TypeVar("T")
-Operation = Callable[[AdminClient, web.Request], Awaitable[object]]
+Operation = Callable[[Client, web.Request], Awaitable[object]]
 
 PREVIEW_BYTES: Final = 16 << 10
 """Longer keys, values and header values are cut."""
@@ -90,7 +90,7 @@ def _topic(request: web.Request) -> str:
     return msgspec.convert(request.match_info["topic"], layouts.Name)
 
 
-async def _messages(client: AdminClient, request: web.Request) -> object:
+async def _messages(client: Client, request: web.Request) -> object:
     query = _query(request, _Messages)
     page = await records.read_page(client, _topic(request), query.partition, query.offset, query.limit)
     messages = [
@@ -105,13 +105,13 @@ async def _messages(client: AdminClient, request: web.Request) -> object:
     return msgspec.structs.asdict(page) | {"messages": messages}
 
 
-async def _abort(client: AdminClient, request: web.Request) -> object:
+async def _abort(client: Client, request: web.Request) -> object:
     body = await _body(request, _Abort)
     return await transactions.abort_transaction(client, body.transactional_id, body.sequence)
 
 
 def _change_layout(kind: type[layouts.Split | layouts.Merge | layouts.Seal]) -> Operation:
-    async def change(client: AdminClient, request: web.Request) -> object:
+    async def change(client: Client, request: web.Request) -> object:
         fields = await _body(request, dict[str, object])
         change: layouts.Request = msgspec.convert({**fields, "topic": _topic(request)}, kind)
         return await topics.layout(client, change)

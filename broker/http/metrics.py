@@ -14,7 +14,6 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from broker.admin.client import AdminClient, Unavailable
 from broker.admin.offsets import list_offsets
 from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER
 from broker.http.context import HttpContext
@@ -23,6 +22,8 @@ from broker.security.visibility import Visibility
 from storage.io.histogram import BOUNDS_S, Histogram
 from wire.admin.inspection import DescribeNode, NodeStatus
 from wire.apis import APIS, ApiKey
+from wire.client.metadata import TopicPartition
+from wire.client.routing import Client, Unavailable
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -76,7 +77,7 @@ class Exporter:
         """Stop sampling."""
         self._timer.cancel()
 
-    async def scrape(self, client: AdminClient, visibility: Visibility) -> bytes:
+    async def scrape(self, client: Client, visibility: Visibility) -> bytes:
         """Render all metrics in Prometheus's text format.
 
         Topics that the caller may not describe are counted under OTHER, and the lag of such groups is left out.
@@ -188,7 +189,7 @@ class Exporter:
         yield "transaction_index_query_seconds", stats.index_query_latency
         yield "transaction_uncollected_records", {("header",): headers, ("operation",): operations}
 
-    async def _consumer_lag(self, client: AdminClient, visibility: Visibility) -> Counter[Labels]:
+    async def _consumer_lag(self, client: Client, visibility: Visibility) -> Counter[Labels]:
         """The offsets are stored here, but the high watermarks must come from the leaders."""
         remaining = islice(self._context.monitor.probe.committed_offsets(), MAX_LAG_OFFSETS)
         committed: list[tuple[str, str, int, int]] = []
@@ -210,7 +211,9 @@ class Exporter:
         for group, topic, index, offset in committed:
             if (topic, index) in ends:
                 fits = (group, topic) in lag or len(lag) < MAX_LAG_SERIES
-                lag[(group, topic) if fits else (OTHER, OTHER)] += max(ends[topic, index] - offset, 0)
+                lag[(group, topic) if fits else (OTHER, OTHER)] += max(
+                    ends[TopicPartition(topic, index)] - offset, 0
+                )
         return lag
 
 

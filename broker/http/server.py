@@ -16,7 +16,6 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
-from broker.admin.client import AdminClient, Unavailable
 from broker.config.listeners import split_address
 from broker.http import api, browser_guard
 from broker.http.authentication import HttpAuthenticator
@@ -27,6 +26,7 @@ from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
 from broker.security.visibility import Visibility
 from raftish.net.pending_connections import TlsServer
+from wire.client.routing import Client, Unavailable
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
@@ -158,7 +158,7 @@ class AdminApplication:
     async def _limited(
         self,
         pool: str,
-        handler: Callable[[AdminClient, web.Request], Awaitable[web.Response]],
+        handler: Callable[[Client, web.Request], Awaitable[web.Response]],
         request: web.Request,
     ) -> web.Response:
         await request.read()  # First, so that a client that sends its body slowly holds no slot.
@@ -169,7 +169,7 @@ class AdminApplication:
         self._in_progress[pool] += 1
         try:
             transport = BrokerTransport(self._context, request[_CALLER])
-            client = AdminClient(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S)
+            client = Client(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S)
             return await handler(client, request)
         finally:
             self._in_progress[pool] -= 1
@@ -185,14 +185,14 @@ class AdminApplication:
             {"ready": monitor.ready, "phase": monitor.phase, "problems": kinds}, 200 if monitor.ready else 503
         )
 
-    async def _metrics(self, client: AdminClient, request: web.Request) -> web.Response:
+    async def _metrics(self, client: Client, request: web.Request) -> web.Response:
         visibility = Visibility(self._context.security.authenticator.access.authorizer, request[_CALLER])
         return web.Response(
             body=await self._exporter.scrape(client, visibility),
             headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4},
         )
 
-    async def _api(self, operation: api.Operation, client: AdminClient, request: web.Request) -> web.Response:
+    async def _api(self, operation: api.Operation, client: Client, request: web.Request) -> web.Response:
         if request.method == "GET":
             return _json(await operation(client, request))
         # A node does not audit the requests that it gets from its peers, so the change is recorded here.

@@ -41,7 +41,7 @@ class _Response:
 
 
 class BrokerTransport:
-    """A `broker.admin.client.Transport` whose requests are authorized as `caller`'s, on whichever node they run."""
+    """A `wire.client.routing.Transport` whose requests are authorized as `caller`'s, on whichever node they run."""
 
     def __init__(self, context: HttpContext, caller: Caller) -> None:
         self._context = context

@@ -18,11 +18,11 @@ from types import FrameType
 
 import click
 
-from broker.admin.client import AdminClient, Unavailable
 from broker.admin.overview import Overview, describe_cluster
-from broker.admin.tcp import TcpTransport
 from broker.cli.cluster_render import draw
 from broker.testing.ports import free_port
+from wire.client.routing import Client, Unavailable
+from wire.client.tcp import TcpTransport
 
 START_TIMEOUT_S = 30.0
 STOP_TIMEOUT_S = 20.0
@@ -78,7 +78,7 @@ class LocalCluster:
         while True:
             self.check()
             with contextlib.suppress(Unavailable), contextlib.closing(TcpTransport()) as transport:
-                seen = asyncio.run(describe_cluster(AdminClient(transport, list(self.addresses.values()))))
+                seen = asyncio.run(describe_cluster(Client(transport, list(self.addresses.values()))))
                 if [node.status for node in seen.nodes] == ["ready"] * len(self.nodes):
                     return seen
             if time.monotonic() > deadline:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
 from pyspark_sealog.errors import OptionError
 from pyspark_sealog.option_parsing import SECURITY_OPTIONS, Options
+from wire.addresses import join_address, split_address
 from wire.client import ClientSecurity
 from wire.records.batch import (
     COMPRESSION_GZIP,
@@ -31,15 +33,12 @@ _COMPRESSION_TYPES: Final = {
 _INT32_MAX: Final = (1 << 31) - 1
 _MIB: Final = 1024 * 1024
 
-Address = tuple[str, int]
-"""Host and port."""
-
 
 @dataclass(frozen=True, slots=True)
 class ClientSettings:
     """The parsed `kafka.*` options. Spark pickles them and sends them to the executors."""
 
-    servers: tuple[Address, ...]
+    servers: tuple[str, ...]
     security: ClientSecurity
     client_id: str
     isolation_level: int
@@ -56,7 +55,7 @@ class ClientSettings:
     @property
     def servers_text(self) -> str:
         """The bootstrap servers as `HOST:PORT,...`, for messages."""
-        return ",".join(f"{host}:{port}" for host, port in self.servers)
+        return ",".join(self.servers)
 
 
 def client_settings(given: Mapping[str, str], *, need_servers: bool = True) -> ClientSettings:
@@ -102,9 +101,10 @@ def _security(options: Options) -> ClientSecurity:
         raise OptionError(f"invalid security options (their names start with 'kafka.'): {error}") from None
 
 
-def _address(text: str) -> Address:
+def _address(text: str) -> str:
     # Kafka's clients accept and ignore a listener prefix such as PLAINTEXT://.
-    host, _, port = text.rpartition("://")[2].rpartition(":")
-    if not host or not port.isdecimal() or not 0 < int(port) < 1 << 16:
-        raise OptionError(f"option kafka.bootstrap.servers: {text!r} is not HOST:PORT")
-    return host.removeprefix("[").removesuffix("]"), int(port)
+    with suppress(ValueError):
+        host, port = split_address(text.rpartition("://")[2])
+        if port:
+            return join_address(host, port)
+    raise OptionError(f"option kafka.bootstrap.servers: {text!r} is not HOST:PORT")

@@ -12,12 +12,14 @@ from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.connection import Connection
 from pyspark_sealog.client.encode import EncodedBatch, Rows, encode_batches, next_sequence
-from pyspark_sealog.client.partitions import TopicPartition
+from pyspark_sealog.client.frames import PRODUCE_VERSION, encode_produce_request
 from pyspark_sealog.errors import SealogError
 from wire.admin.multi_producer import Member
 from wire.apis import ApiKey
+from wire.client import Connection
+from wire.client.metadata import TopicPartition
+from wire.client.routing import check
 from wire.errors import ErrorCode, KafkaError
 
 _FENCED: Final = frozenset(
@@ -71,10 +73,7 @@ class Producer:
             self._sequences[part] = next_sequence(sequence, len(rows.values))
         while self._queues:
             if self._in_flight is None:
-                try:
-                    self._in_flight = self._send_request()
-                except (OSError, KafkaError):
-                    self._cluster.reset()  # `_complete_request` sends again, with retries.
+                self._in_flight = self._cluster.try_once(self._send_request())
             if self._in_flight and len(self._in_flight.parts) == sum(map(len, self._queues.values())):
                 return
             self._complete_request()
@@ -107,29 +106,40 @@ class Producer:
             sequence=sequence,
         )
 
-    def _send_request(self) -> _InFlight:
+    async def _send_request(self) -> _InFlight:
         """Send the first queued batch of as many partitions of one leader as fit into a request."""
         cluster = self._cluster
-        leader = cluster.leader(next(iter(self._queues)))
+        leaders = await cluster.client.leaders(self._queues)
+        leader = next(iter(leaders.values()))
         parts: list[TopicPartition] = []
         size_bytes = 0
         for part, queue in self._queues.items():
-            if cluster.leader(part) == leader:
+            if leaders[part] == leader:
                 size_bytes += queue[0].size_bytes
                 if parts and size_bytes > cluster.settings.request_bytes:
                     break
                 parts.append(part)
         parts.sort()
         batches = [(*part, (self._queues[part][0].header, self._queues[part][0].records)) for part in parts]
-        connection = cluster.connection(leader)
-        return _InFlight(connection, connection.send_produce(self.member.transactional_id, batches), parts)
+        connection = cluster.transport.connection(leader)
+        correlation_id, timeout_ms = (
+            connection.next_correlation_id(),
+            int(cluster.settings.request_timeout_s * 1000),
+        )
+        frame = encode_produce_request(
+            correlation_id, connection.client_id, self.member.transactional_id, timeout_ms, batches
+        )
+        connection.send_frame(correlation_id, frame)
+        return _InFlight(connection, correlation_id, parts)
 
     def _complete_request(self) -> None:
         """Wait for the response to one request, sending the request first if none is in flight."""
 
-        def exchange() -> None:
-            request, self._in_flight = self._in_flight or self._send_request(), None
-            self._handle_response(request, request.connection.receive(ApiKey.PRODUCE, request.correlation_id))
+        async def exchange() -> None:
+            request, self._in_flight = self._in_flight or await self._send_request(), None
+            self._handle_response(
+                request, request.connection.receive(ApiKey.PRODUCE, PRODUCE_VERSION, request.correlation_id)
+            )
 
         self._cluster.retry(f"producing as {self.member.transactional_id}", exchange)
 
@@ -197,11 +207,11 @@ class Producer:
         transactional_id = self.member.transactional_id
         action = f"{key.name} for {transactional_id}"
 
-        def call() -> Any:
-            connection = self._cluster.connection(self._cluster.coordinator(transactional_id))
-            response = connection.call(key, transactional_id=transactional_id, **fields)
-            if response.error_code is not ErrorCode.none:
-                raise KafkaError(response.error_code, action)
+        async def call() -> Any:
+            client = self._cluster.client
+            coordinator = await client.coordinator(transactional_id, transactional=True)
+            response = await client.request(coordinator, key, transactional_id=transactional_id, **fields)
+            check(response.error_code, action)
             return response
 
         return self._cluster.retry(action, call)

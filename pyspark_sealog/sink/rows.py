@@ -13,10 +13,10 @@ from pyspark.sql.types import ArrayType, BinaryType, IntegerType, ShortType, Str
 
 from pyspark_sealog.client.cluster import Cluster, TopicInfo
 from pyspark_sealog.client.encode import Rows, encode_headers
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.errors import OptionError, SealogError, UnknownTopicError
 from pyspark_sealog.sink.options import SinkOptions
 from pyspark_sealog.sink.partitioner import partition_of_keys
+from wire.client.metadata import TopicPartition
 
 UNASSIGNED: Final = -1
 """The partition of a row that leaves the choice to the sink."""

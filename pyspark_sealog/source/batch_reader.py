@@ -8,13 +8,13 @@ from contextlib import closing
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
-from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.logs import find_uploaded, open_log
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
 from pyspark_sealog.source.task import RangePartition, read_partition
+from wire.client.metadata import EARLIEST, LATEST
 
 
 class BatchReader(DataSourceReader):

@@ -14,15 +14,16 @@ from typing import Final, NamedTuple, TypeVar
 
 from pyspark_sealog.client.cluster import TopicInfo
 from pyspark_sealog.client.decode import Batch
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
-from pyspark_sealog.client.retry import retry
-from pyspark_sealog.errors import OptionError, SealogError, UnknownTopicError
+from pyspark_sealog.client.partitions import OffsetRange
+from pyspark_sealog.errors import OptionError, SealogError, UnknownTopicError, timed_out
 from pyspark_sealog.source.options import BucketOptions
 from storage.tiered import reader
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import RemoteLog
 from storage.tiered.store import CorruptObject, ObjectNotFound, ObjectStore, StoreError
 from storage.tiered.urls import open_store
+from wire.client.backoff import Backoff
+from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 T = TypeVar("T")
@@ -62,12 +63,17 @@ class Bucket:
 
     def retry(self, call: Callable[[], T]) -> T:
         """Repeat `call` while it raises StoreError. Raises SealogError for a damaged object or after the timeout."""
-        return retry(f"reading {self._options.url}", call, self._options.timeout_s, self._recover)
-
-    def _recover(self, error: Exception) -> bool:
-        if isinstance(error, CorruptObject):
-            raise SealogError(f"in {self._options.url}: {error}") from error
-        return isinstance(error, StoreError)
+        url, timeout_s = self._options.url, self._options.timeout_s
+        backoff = Backoff(timeout_s)
+        while True:
+            try:
+                return call()
+            except CorruptObject as error:
+                raise SealogError(f"in {url}: {error}") from error
+            except StoreError as error:
+                if (pause_s := backoff.next_pause_s()) is None:
+                    raise timed_out(f"reading {url}", timeout_s, error) from error
+            time.sleep(pause_s)
 
     def read(self, directory: str, wanted: OffsetRange, *, committed: bool) -> Iterator[Chunk]:
         """Yield consecutive chunks from `wanted.start` on, for as long as the store has the next offset.

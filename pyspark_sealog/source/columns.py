@@ -24,10 +24,10 @@ from pyspark.sql.types import (
 )
 
 from pyspark_sealog.client.decode import Records
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.errors import DecodeError, OptionError
 from pyspark_sealog.formats.decoder import ColumnDecoder, to_array
 from pyspark_sealog.source.options import ColumnOptions
+from wire.client.metadata import TopicPartition
 
 _MAX_ROWS_PER_BATCH: Final = 16_384
 """Spark reads Arrow batches fastest at about this size."""

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from pyspark_sealog.client.cluster import Cluster, TopicInfo
-from pyspark_sealog.client.partitions import LATEST_TIERED, OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.source.options import SourceOptions
+from wire.client.metadata import LATEST_TIERED, TopicPartition
 
 
 class Log(Protocol):

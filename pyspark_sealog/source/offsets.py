@@ -7,7 +7,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from pyspark_sealog.client.partitions import OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import OffsetRange
+from wire.client.metadata import TopicPartition
 
 Offsets = dict[TopicPartition, int]
 JsonOffsets = dict[str, dict[str, int]]

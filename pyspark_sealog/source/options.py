@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, TopicPartition
 from pyspark_sealog.client.settings import ClientSettings, client_settings
 from pyspark_sealog.errors import OptionError
 from pyspark_sealog.formats.registry import RegistrySettings, registry_settings
@@ -19,6 +18,7 @@ from pyspark_sealog.option_parsing import (
     USE_FROM_JSON,
     Options,
 )
+from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 
 _BATCH_ONLY: Final = ("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp")
 _SECONDS_PER_UNIT: Final = {"": 0.001, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}

@@ -6,11 +6,12 @@ import logging
 import re
 from collections.abc import Iterable, Mapping
 
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.errors import DataLossError, OptionError, UnknownTopicError
 from pyspark_sealog.source.logs import Log
 from pyspark_sealog.source.offsets import Offsets
 from pyspark_sealog.source.options import Boundary, SourceOptions
+from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 
 _logger = logging.getLogger(__name__)
 

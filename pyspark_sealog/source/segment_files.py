@@ -14,11 +14,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from pyspark_sealog.client.decode import Batch
-from pyspark_sealog.client.partitions import OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.errors import DataLossError, SealogError
 from storage.log.sealed import NotResolved, NotSealed, SealedSegment, log_starts_in, open_sealed
 from storage.segment.format import SEGMENT_SUFFIX, CorruptLog
 from storage.segment.log_starts import LogStarts
+from wire.client.metadata import TopicPartition
 from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 
 _log = logging.getLogger(__name__)

@@ -13,7 +13,6 @@ from typing import Any, Final
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
-from pyspark_sealog.client.partitions import EARLIEST, LATEST
 from pyspark_sealog.errors import OptionError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.logs import Log, find_uploaded, open_log
@@ -29,6 +28,7 @@ from pyspark_sealog.source.offsets import (
 from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
 from pyspark_sealog.source.task import RangePartition, read_partition
+from wire.client.metadata import EARLIEST, LATEST
 
 _INITIAL: Final[JsonOffsets] = {"$initial": {}}
 _ERROR_PREFIX: Final = "$error:"

@@ -14,9 +14,9 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.connection import Connection
 from pyspark_sealog.client.decode import Records, decode, split_batches
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, OffsetRange, TopicPartition
+from pyspark_sealog.client.frames import FETCH_VERSION, decode_fetch_response
+from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.client.settings import READ_COMMITTED
 from pyspark_sealog.errors import SealogError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
@@ -25,6 +25,8 @@ from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.planning import report_data_loss
 from pyspark_sealog.worker_memory import tune_worker_memory
 from wire.apis import ApiKey
+from wire.client import Connection
+from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -169,41 +171,36 @@ class _Fetcher:
                 continue
             first, position = position, batches[-1].header.last_offset + 1
             if position < wanted.end:
-                self._prefetch(part, position)
+                # The broker works on the next request while this task decodes.
+                self._prefetched = self._cluster.try_once(self._send(part, position))
             yield from decode(batches, first, wanted.end, with_headers=self._with_headers)
             progress_at = time.monotonic()
         return position
 
-    def _prefetch(self, part: TopicPartition, position: int) -> None:
-        """Request the next records now, so that the broker works while this task decodes."""
-        try:
-            self._prefetched = self._send(part, position)
-        except (OSError, KafkaError):
-            self._cluster.reset()  # `_receive` sends again, with retries.
-
     def _receive(self, part: TopicPartition, position: int) -> memoryview:
-        def exchange() -> memoryview:
+        async def exchange() -> memoryview:
             (connection, correlation_id), self._prefetched = (
-                self._prefetched or self._send(part, position),
+                self._prefetched or await self._send(part, position),
                 None,
             )
-            result = connection.receive_fetch(correlation_id)
+            result = decode_fetch_response(connection.receive_frame(correlation_id))
             if result.error is not ErrorCode.none:
                 raise KafkaError(result.error, f"reading {part}")
             return result.records
 
         return self._cluster.retry(f"reading {part}", exchange)
 
-    def _send(self, part: TopicPartition, position: int) -> tuple[Connection, int]:
+    async def _send(self, part: TopicPartition, position: int) -> tuple[Connection, int]:
         settings = self._cluster.settings
         entry = {
             "partition": part.partition,
             "fetch_offset": position,
             "partition_max_bytes": settings.fetch_bytes,
         }
-        connection = self._cluster.connection(self._cluster.leader(part))
+        connection = self._cluster.transport.connection(await self._cluster.client.leader(part))
         return connection, connection.send(
             ApiKey.FETCH,
+            FETCH_VERSION,
             replica_id=-1,
             max_wait=settings.fetch_max_wait_ms,
             min_bytes=1,

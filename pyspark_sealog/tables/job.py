@@ -15,7 +15,6 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.partitions import EARLIEST, LATEST, TopicPartition
 from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.errors import OptionError, TableError, UnknownTopicError
 from pyspark_sealog.source.offsets import Offsets, to_json
@@ -23,6 +22,7 @@ from pyspark_sealog.source.options import source_options
 from pyspark_sealog.tables.position import Position, lag, next_batch
 from pyspark_sealog.tables.rows import Format, dead_letters, decode, table_rows
 from pyspark_sealog.tables.table import Table
+from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 
 MAX_CONFLICTS: Final = 10
 """The job gives up after this many commits in a row that left the table's position unchanged."""

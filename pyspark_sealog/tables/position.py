@@ -6,9 +6,9 @@ import json
 from dataclasses import asdict, dataclass
 from typing import Final
 
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.errors import TableError
 from pyspark_sealog.source.offsets import Offsets, rate_limited
+from wire.client.metadata import TopicPartition
 
 MARKER: Final = '{"sealog": '
 """The start of every serialized position, which tells it from other commit metadata."""

@@ -1,4 +1,7 @@
-"""A blocking client connection with TLS and SASL, shared by the `sealog` command and the Spark connector."""
+"""The Kafka client of the `sealog` command, the console and the Spark connector.
+
+`routing.Client` finds the node for each request and retries. `Connection` is one connection with TLS and SASL.
+"""
 
 from wire.client.connection import Connection
 from wire.client.properties import read_properties

@@ -14,6 +14,7 @@ from typing import Any, Final, Self
 from typing_extensions import Buffer
 
 from wire import codec
+from wire.addresses import join_address
 from wire.admin import private_api
 from wire.apis import ApiKey
 from wire.client import sasl
@@ -26,6 +27,8 @@ REAUTHENTICATE_AT: Final = 0.8
 _MAX_PIECES: Final = 512
 """Buffers per `sendmsg` call; Linux allows 1,024."""
 _TLS_ALERT: Final = 0x15
+_CORRELATION_ID: Final = slice(8, 12)
+"""Its position in a request frame."""
 
 _correlation_ids: Final = itertools.count(1)
 """Shared by all connections, so that a request sent on a broken one is never matched with another's response."""
@@ -55,7 +58,7 @@ class Connection:
         client_id: str = "sealog",
         allocate: Callable[[int], memoryview] = _zeroed,
     ) -> None:
-        self.address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self.address = join_address(host, port)
         self.client_id = client_id
         self._security = security
         self._allocate = allocate
@@ -101,6 +104,12 @@ class Connection:
         frame = private_api.encode_request(key, correlation_id, self.client_id, request)
         self.send_frame(correlation_id, [frame])
         return private_api.decode_response(key, self.receive_frame(correlation_id))[1]
+
+    def exchange(self, frame: bytes) -> bytes:
+        """Send an encoded request, and return the response without its length prefix."""
+        correlation_id = int.from_bytes(frame[_CORRELATION_ID], "big")
+        self.send_frame(correlation_id, [frame])
+        return bytes(self.receive_frame(correlation_id))
 
     @staticmethod
     def next_correlation_id() -> int:

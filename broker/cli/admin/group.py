@@ -8,10 +8,11 @@ from datetime import datetime
 import click
 
 from broker.admin import groups
-from broker.admin.client import AdminClient
-from broker.admin.offsets import EARLIEST, LATEST, list_offsets, partitions_of
+from broker.admin.offsets import list_offsets
 from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
 from broker.cli.connect import admin_command
+from wire.client.metadata import EARLIEST, LATEST
+from wire.client.routing import Client
 
 
 @click.group()
@@ -22,7 +23,7 @@ def group() -> None:
 @group.command("list")
 @json_option
 @admin_command
-async def list_(client: AdminClient, as_json: bool) -> None:
+async def list_(client: Client, as_json: bool) -> None:
     """List consumer groups with their total lag."""
     found = await groups.list_groups(client)
     if as_json:
@@ -39,7 +40,7 @@ async def list_(client: AdminClient, as_json: bool) -> None:
 @click.argument("name")
 @json_option
 @admin_command
-async def describe(client: AdminClient, name: str, as_json: bool) -> None:
+async def describe(client: Client, name: str, as_json: bool) -> None:
     """Show the lag and the members of the consumer group NAME."""
     found = await groups.describe_group(client, name)
     if as_json:
@@ -100,13 +101,13 @@ def _timestamp(target: str) -> int:
 @json_option
 @admin_command
 async def seek(
-    client: AdminClient, name: str, target: str, topics: Sequence[str], yes: bool, as_json: bool
+    client: Client, name: str, target: str, topics: Sequence[str], yes: bool, as_json: bool
 ) -> None:
     """Move the committed offsets of the consumer group NAME. Its consumers must be stopped."""
     timestamp = _timestamp(target)
     topics = topics or (await groups.describe_group(client, name)).summary.topics
     metadata = await client.existing(*topics)
-    wanted = partitions_of(metadata)
+    wanted = metadata.leaders
     # The end is read first: a record that arrives between the two look-ups is then not skipped.
     ends = await list_offsets(client, metadata, wanted, read_committed=True)
     found = await list_offsets(client, metadata, ends, timestamp, read_committed=True)
@@ -129,7 +130,7 @@ async def seek(
 @yes_option
 @json_option
 @admin_command
-async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> None:
+async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
     """Delete the consumer group NAME and its offsets. Its consumers must be stopped."""
     confirm(f"Delete group {name} and its committed offsets?", yes)
     await groups.delete_group(client, name)

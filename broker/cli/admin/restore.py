@@ -10,7 +10,6 @@ from typing import Final
 import click
 import msgspec
 
-from broker.admin.client import AdminClient
 from broker.admin.restore import Progress, Restorer, TopicRestore
 from broker.cli.admin.common import (
     EXIT_REFUSED,
@@ -24,6 +23,7 @@ from broker.cli.admin.common import (
 from broker.cli.admin.topic import parse_settings
 from broker.cli.connect import admin_command
 from wire.admin.restore import StoredTopic
+from wire.client.routing import Client
 
 _EXPLANATIONS: Final = {
     "name_taken": "the cluster has another topic with this name; delete that one, and run the command again",
@@ -53,7 +53,7 @@ _EXPLANATIONS: Final = {
 @json_option
 @admin_command
 async def restore(
-    client: AdminClient,
+    client: Client,
     topics: tuple[str, ...],
     dry_run: bool,
     replicas: int | None,

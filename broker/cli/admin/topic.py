@@ -15,11 +15,11 @@ import click
 import msgspec
 
 from broker.admin import records, topics
-from broker.admin.client import AdminClient
-from broker.admin.offsets import list_offsets, partitions_of
+from broker.admin.offsets import list_offsets
 from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
 from broker.cli.connect import admin_command
 from wire.admin import layouts
+from wire.client.routing import Client
 from wire.records.encoding import Record
 from wire.records.partitioner import partition_for_key
 
@@ -58,7 +58,7 @@ def topic() -> None:
 @json_option
 @admin_command
 async def create(
-    client: AdminClient,
+    client: Client,
     name: str,
     partitions: int | None,
     replicas: int | None,
@@ -66,14 +66,14 @@ async def create(
     as_json: bool,
 ) -> None:
     """Create the topic NAME."""
-    await topics.create_topic(client, name, partitions or -1, replicas or -1, config)
+    await client.create_topic(name, partitions or -1, replicas or -1, config)
     report(as_json, {"created": name}, f"Created topic {name}.")
 
 
 @topic.command("list")
 @json_option
 @admin_command
-async def list_(client: AdminClient, as_json: bool) -> None:
+async def list_(client: Client, as_json: bool) -> None:
     """List topics."""
     found = await topics.list_topics(client)
     if as_json:
@@ -104,7 +104,7 @@ async def list_(client: AdminClient, as_json: bool) -> None:
 )
 @json_option
 @admin_command
-async def describe(client: AdminClient, name: str, every_setting: bool, as_json: bool) -> None:
+async def describe(client: Client, name: str, every_setting: bool, as_json: bool) -> None:
     """Show the partitions and settings of the topic NAME."""
     found = await topics.describe_topic(client, name)
     if as_json:
@@ -151,7 +151,7 @@ async def describe(client: AdminClient, name: str, every_setting: bool, as_json:
 @json_option
 @admin_command
 async def alter(
-    client: AdminClient,
+    client: Client,
     name: str,
     values: dict[str, str],
     unset: Sequence[str],
@@ -176,7 +176,7 @@ async def alter(
 @yes_option
 @json_option
 @admin_command
-async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> None:
+async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
     """Delete the topic NAME and all its records."""
     partitions = (await client.existing(name)).partitions(name)
     confirm(f"Delete topic {name} and the records of its {len(partitions)} partition(s)?", yes)
@@ -193,7 +193,7 @@ async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> No
 @json_option
 @admin_command
 async def produce(
-    client: AdminClient, name: str, partition: int | None, key_separator: str | None, as_json: bool
+    client: Client, name: str, partition: int | None, key_separator: str | None, as_json: bool
 ) -> None:
     """Write each line of standard input to the topic NAME as a record.
 
@@ -242,7 +242,7 @@ def _line_groups() -> Iterator[list[bytes]]:
 )
 @admin_command
 async def consume(
-    client: AdminClient,
+    client: Client,
     name: str,
     partition: int | None,
     offset: str,
@@ -281,7 +281,7 @@ async def consume(
             return
         await asyncio.sleep(POLL_S)
         metadata = await client.existing(name)
-        latest = await list_offsets(client, metadata, partitions_of(metadata), read_committed=not uncommitted)
+        latest = await list_offsets(client, metadata, metadata.leaders, read_committed=not uncommitted)
         ends |= {index: end for (_, index), end in latest.items()}
 
 

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 import click
 
 from broker.admin import transactions
-from broker.admin.client import AdminClient
 from broker.cli.admin.common import (
     EXIT_REFUSED,
     confirm,
@@ -22,6 +21,7 @@ from broker.cli.admin.common import (
 )
 from broker.cli.connect import admin_command
 from wire.admin.inspection import DescribeTransactions, OpenTransaction
+from wire.client.routing import Client
 
 SHOWN_OUTCOMES = 10
 
@@ -58,7 +58,7 @@ def _print_open(found: Iterable[OpenTransaction], now_ms: int) -> None:
 @txn.command("list")
 @json_option
 @admin_command
-async def list_(client: AdminClient, as_json: bool) -> None:
+async def list_(client: Client, as_json: bool) -> None:
     """List the open transactions, oldest first."""
     found = await transactions.list_transactions(client)
     if as_json:
@@ -73,7 +73,7 @@ async def list_(client: AdminClient, as_json: bool) -> None:
 @click.argument("transactional_id")
 @json_option
 @admin_command
-async def describe(client: AdminClient, transactional_id: str, as_json: bool) -> None:
+async def describe(client: Client, transactional_id: str, as_json: bool) -> None:
     """Show the open transaction and the recent outcomes of TRANSACTIONAL_ID."""
     found = await transactions.list_transactions(
         client, DescribeTransactions(transactional_id=transactional_id)
@@ -111,7 +111,7 @@ async def describe(client: AdminClient, transactional_id: str, as_json: bool) ->
 @yes_option
 @json_option
 @admin_command
-async def abort(client: AdminClient, transactional_id: str, yes: bool, as_json: bool) -> None:
+async def abort(client: Client, transactional_id: str, yes: bool, as_json: bool) -> None:
     """Abort the open transaction of TRANSACTIONAL_ID and fence its producer.
 
     An application that commits later without rewriting the records, such as Flink after a checkpoint, loses them.
@@ -137,7 +137,7 @@ async def abort(client: AdminClient, transactional_id: str, yes: bool, as_json: 
 @click.option("-p", "--partition", type=click.IntRange(min=0), help="Only this partition.")
 @json_option
 @admin_command
-async def why(client: AdminClient, topic: str, partition: int | None, as_json: bool) -> int:
+async def why(client: Client, topic: str, partition: int | None, as_json: bool) -> int:
     """Explain what blocks read_committed consumers of TOPIC. Exits with 1 if something does."""
     found = await transactions.why_stuck(client, topic, partition)
     exit_code = EXIT_REFUSED if found.blocked_count or found.unavailable else 0

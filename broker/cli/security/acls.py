@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import click
 
-from broker.admin.client import AdminClient
 from broker.cli.admin.common import confirm, json_option, print_rows, yes_option
 from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, Operation, PatternType, Permission, ResourceType
 from wire.apis import ApiKey
+from wire.client.routing import Client
 
 OPERATIONS: Final[dict[str, Operation]] = {
     one.name.lower().replace("_", "-"): one for one in Operation if one is not Operation.ANY
@@ -59,7 +59,7 @@ def acl() -> None:
 @click.option("--topic", help="Only the ACLs that apply to this topic, prefixes and wildcards included.")
 @json_option
 @admin_command
-async def list_acls(client: AdminClient, principal: str | None, topic: str | None, as_json: bool) -> None:
+async def list_acls(client: Client, principal: str | None, topic: str | None, as_json: bool) -> None:
     """List ACLs."""
     response = await request(
         client,
@@ -78,7 +78,7 @@ async def list_acls(client: AdminClient, principal: str | None, topic: str | Non
 @_rule_options
 @json_option
 @admin_command
-async def add(client: AdminClient, as_json: bool, **options: Any) -> None:
+async def add(client: Client, as_json: bool, **options: Any) -> None:
     """Add an ACL for each operation on each resource."""
     acls = _acls(**options)
     creations = [
@@ -102,7 +102,7 @@ async def add(client: AdminClient, as_json: bool, **options: Any) -> None:
 @yes_option
 @json_option
 @admin_command
-async def remove(client: AdminClient, yes: bool, as_json: bool, **options: Any) -> None:
+async def remove(client: Client, yes: bool, as_json: bool, **options: Any) -> None:
     """Remove exactly the ACLs that `add` creates with the same options."""
     acls = _acls(**options)
     confirm(f"Remove {len(acls)} ACL(s) of {acls[0].principal}?", yes)

@@ -7,12 +7,12 @@ from typing import Any, Final
 
 import click
 
-from broker.admin.client import AdminClient
 from broker.cli.admin.common import confirm, json_option, print_rows, report, yes_option
 from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from broker.security.quotas import QuotaKind
 from wire.apis import ApiKey
+from wire.client.routing import Client
 
 DEFAULT: Final = "<default>"
 
@@ -38,7 +38,7 @@ def quota() -> None:
 @quota.command("list")
 @json_option
 @admin_command
-async def list_quotas(client: AdminClient, as_json: bool) -> None:
+async def list_quotas(client: Client, as_json: bool) -> None:
     """List all quotas."""
     rows = []
     for entry in (await request(client, ApiKey.DESCRIBE_CLIENT_QUOTAS)).entries:
@@ -64,7 +64,7 @@ async def list_quotas(client: AdminClient, as_json: bool) -> None:
 @click.option("--request-percentage", type=float, help="Percent of the node's event loop that it may use.")
 @json_option
 @admin_command
-async def set_quota(client: AdminClient, as_json: bool, **options: Any) -> None:
+async def set_quota(client: Client, as_json: bool, **options: Any) -> None:
     """Set quotas for a user, a client id, or a user's client id. Its other quotas stay."""
     ops = [
         {"key": kind.value, "value": float(options[kind])} for kind in QuotaKind if options[kind] is not None
@@ -79,7 +79,7 @@ async def set_quota(client: AdminClient, as_json: bool, **options: Any) -> None:
 @yes_option
 @json_option
 @admin_command
-async def delete(client: AdminClient, yes: bool, as_json: bool, **options: Any) -> None:
+async def delete(client: Client, yes: bool, as_json: bool, **options: Any) -> None:
     """Delete all quotas of a user, a client id, or a user's client id."""
     entity = _entity(options)
     owner = " and ".join(f"{part['entity_type']} {part['entity_name'] or DEFAULT}" for part in entity)
@@ -101,7 +101,7 @@ def _entity(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 
 async def _alter(
-    client: AdminClient, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool
+    client: Client, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool
 ) -> None:
     response = await request(client, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}])
     check(response.entries)

@@ -7,12 +7,12 @@ from typing import Any
 
 import click
 
-from broker.admin.client import AdminClient
 from broker.cli.connect import error_text
 from wire.apis import ApiKey
+from wire.client.routing import Client
 
 
-async def request(client: AdminClient, key: ApiKey, /, **fields: Any) -> Any:
+async def request(client: Client, key: ApiKey, /, **fields: Any) -> Any:
     """Send a request that is safe to repeat. The command fails on a top-level error."""
     response = await client.retrying(lambda: client.request(None, key, **fields))
     if hasattr(response, "error_code"):

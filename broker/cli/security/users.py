@@ -8,12 +8,12 @@ import sys
 
 import click
 
-from broker.admin.client import AdminClient
 from broker.cli.admin.common import confirm, json_option, print_json, print_rows, report, yes_option
 from broker.cli.connect import admin_command
 from broker.cli.security.requests import check, request
 from broker.security.credentials import SALT_BYTES, Credential
 from wire.apis import ApiKey
+from wire.client.routing import Client
 from wire.scram import MAX_ITERATIONS, MIN_ITERATIONS, ScramMechanism
 
 password_option = click.option(
@@ -36,7 +36,7 @@ def user() -> None:
 @user.command("list")
 @json_option
 @admin_command
-async def list_users(client: AdminClient, as_json: bool) -> None:
+async def list_users(client: Client, as_json: bool) -> None:
     """List the users and their credentials."""
     results = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=None)).results
     print_rows(
@@ -57,9 +57,7 @@ async def list_users(client: AdminClient, as_json: bool) -> None:
 @iterations_option
 @json_option
 @admin_command
-async def set_user(
-    client: AdminClient, name: str, password_stdin: bool, iterations: int, as_json: bool
-) -> None:
+async def set_user(client: Client, name: str, password_stdin: bool, iterations: int, as_json: bool) -> None:
     """Create the user NAME, or change its password, for all mechanisms."""
     password = _read_password(password_stdin)
     upsertions = []
@@ -87,7 +85,7 @@ async def set_user(
 @yes_option
 @json_option
 @admin_command
-async def delete(client: AdminClient, name: str, yes: bool, as_json: bool) -> None:
+async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
     """Delete the user NAME. Its ACLs stay, and its connections last until they have to authenticate again."""
     found = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=[{"name": name}])).results
     check(found)

@@ -14,9 +14,6 @@ from urllib.parse import quote, urlsplit
 import pytest
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
-from broker.admin.client import AdminClient
-from broker.admin.tcp import TcpTransport
-from broker.admin.transactions import ask_sink
 from broker.cli.connect import split_servers
 from broker.http.catalog import METRICS
 from broker.http.server import MAX_CONNECTIONS
@@ -24,6 +21,8 @@ from tests.support.broker_process import free_port
 from tests.system.cluster.harness.brokers import STABLE_LEADERS
 from tests.system.operations.site import Site, http, single_broker, three_nodes, until
 from wire.admin.multi_producer import Enlist, Member
+from wire.client.routing import Client
+from wire.client.tcp import TcpTransport
 
 pytestmark = pytest.mark.xdist_group("admin-api")  # one broker and one cluster for all tests
 
@@ -125,7 +124,7 @@ def test_a_member_that_has_voted_is_found_and_aborted_with_its_attempt(site: Sit
     member = Member("sink#0", holder["producer_id"], holder["producer_epoch"])
     enlist = Enlist(sink="sink", batch=7, attempt="first", member=member, timeout_ms=600_000)
     with closing(TcpTransport()) as transport:
-        asyncio.run(ask_sink(AdminClient(transport, split_servers(site.bootstrap)), enlist))
+        asyncio.run(Client(transport, split_servers(site.bootstrap)).ask_sink(enlist))
     producer.commit_transaction()
     holder = site.api(f"topics/{topic}/why")["blocked"][0]["transaction"]
     assert (holder["state"], holder["member_of"]) == (

@@ -9,10 +9,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 
 from pyspark_sealog.client.encode import Rows
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.sink.producer import Producer
 from tests.support.toolchains import require_program
 from tests.system.spark.harness.topics import Topics
+from wire.client.metadata import TopicPartition
 
 Sealog = Callable[..., dict[str, str]]
 

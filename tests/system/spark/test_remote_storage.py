@@ -9,7 +9,6 @@ from pyspark.sql import SparkSession
 
 from bench.systems.admin_clients import LayoutClient
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.partitions import LATEST_TIERED, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, SealogError, UnknownTopicError
 from storage.tiered import commits
 from storage.tiered.manifest import Manifest
@@ -18,7 +17,7 @@ from storage.tiered.store import DirectoryStore
 from tests.support.broker_process import BrokerProcess
 from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.harness.without_jvm import batch_reader, read_numbers
-from wire.apis import ApiKey
+from wire.client.metadata import LATEST_TIERED, TopicPartition
 
 
 def manifest_in(bucket: Path, topic: str) -> Manifest | None:
@@ -81,8 +80,7 @@ def test_deleted_records_are_not_read_from_a_store_that_still_has_them(
     following = batch_reader(topics.options(subscribe=topic, remoteStorage=bucket))
     snapshot = batch_reader(topics.options(subscribe=topic, remoteStorage=bucket, endingOffsets="snapshot"))
     plans = following.partitions(), snapshot.partitions()
-    wanted = [{"name": topic, "partitions": [{"partition_index": 0, "offset": 14}]}]
-    topics.any_broker().call(ApiKey.DELETE_RECORDS, topics=wanted, timeout=30_000)
+    topics.delete_records(TopicPartition(topic, 0), 14)
     assert read_numbers(following, plans[0]) == [*range(14, 35)]
     with pytest.raises(DataLossError, match="offsets 0 to 13 were deleted"):
         read_numbers(snapshot, plans[1])

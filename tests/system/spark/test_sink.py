@@ -162,7 +162,7 @@ def test_a_commit_survives_a_killed_broker(
                 restarted = pool.submit(restart_when_killed, broker)
                 run(frame, broker.address, target, folder, fault)
                 restarted.result()
-                topics.reset()
+                topics.client.reset()
                 assert topics.numbers(target) == [*range(100 * (round_ + 1))]
                 topics.append_numbers(source, range(100 * (round_ + 1), 100 * (round_ + 2)))
 

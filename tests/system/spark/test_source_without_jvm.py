@@ -9,10 +9,10 @@ from typing import Any
 import pyspark
 import pytest
 
-from pyspark_sealog.client.partitions import LATEST, TopicPartition
 from pyspark_sealog.errors import DataLossError, OptionError, SealogError, UnknownTopicError
 from tests.system.spark.harness.topics import FIRST_TIMESTAMP_MS, Topics, wait_until
 from tests.system.spark.harness.without_jvm import QueryRun, batch_reader, read_numbers, rows, stream_reader
+from wire.client.metadata import LATEST, TopicPartition
 
 
 @pytest.fixture

@@ -16,8 +16,6 @@ import pytest
 
 from bench.systems.minio import MinioProcess
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.connection import Connection
-from pyspark_sealog.client.partitions import LATEST, LATEST_TIERED, TopicPartition
 from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.errors import OptionError, SealogError
 from storage.tiered.reader import READ_BYTES
@@ -36,6 +34,8 @@ from tests.system.tiered.deployment import (
 )
 from tests.system.tiered.gate import Gate
 from wire.apis import ApiKey
+from wire.client import Connection
+from wire.client.metadata import LATEST, LATEST_TIERED, TopicPartition
 
 COPY_TO_PARQUET = """
 import json, pathlib, sys
@@ -86,11 +86,11 @@ def fetches(monkeypatch: pytest.MonkeyPatch) -> list[tuple[int, int]]:
     found = []
     send = Connection.send
 
-    def recording(self: Connection, key: ApiKey, /, **fields: Any) -> int:
+    def recording(self: Connection, key: ApiKey, version: int, /, **fields: Any) -> int:
         if key is ApiKey.FETCH:
             (wanted,) = fields["topics"][0]["partitions"]
             found.append((wanted["partition"], wanted["fetch_offset"]))
-        return send(self, key, **fields)
+        return send(self, key, version, **fields)
 
     monkeypatch.setattr(Connection, "send", recording)
     return found

@@ -7,11 +7,13 @@ from pathlib import Path
 from typing import Any
 
 from bench.systems.admin_clients import LayoutClient
+from broker.admin.topics import delete_topic
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.partitions import TopicPartition
-from pyspark_sealog.client.settings import Address, client_settings
+from pyspark_sealog.client.settings import client_settings
 from tests.support.broker_process import BrokerProcess
 from wire.apis import ApiKey
+from wire.client import blocking
+from wire.client.metadata import TopicPartition
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -57,18 +59,15 @@ class Topics(Cluster):
         return name
 
     def delete(self, topic: str) -> None:
-        result = (
-            self.any_broker().call(ApiKey.DELETE_TOPICS, topic_names=[topic], timeout=30_000).responses[0]
-        )
-        assert result.error_code is ErrorCode.none, result
+        blocking.run(delete_topic(self.client, topic))
 
     def delete_records(self, part: TopicPartition, offset: int) -> None:
         """Advance the partition's log start offset to `offset` (DeleteRecords)."""
         topics = [{"name": part.topic, "partitions": [{"partition_index": part.partition, "offset": offset}]}]
 
-        def delete() -> None:
-            response = self.connection(self.leader(part)).call(
-                ApiKey.DELETE_RECORDS, topics=topics, timeout=30_000
+        async def delete() -> None:
+            response = await self.client.request(
+                await self.client.leader(part), ApiKey.DELETE_RECORDS, topics=topics, timeout=30_000
             )
             error = response.topics[0].partitions[0].error_code
             if error is not ErrorCode.none:
@@ -82,10 +81,14 @@ class Topics(Cluster):
         """Produce one batch outside a transaction."""
         data = [{"index": partition, "records": build_batch(records, compression=compression)}]
 
-        def produce() -> None:
-            connection = self.connection(self.leader(TopicPartition(topic, partition)))
-            response = connection.call(
-                ApiKey.PRODUCE, acks=-1, timeout=30_000, topic_data=[{"name": topic, "partition_data": data}]
+        async def produce() -> None:
+            leader = await self.client.leader(TopicPartition(topic, partition))
+            response = await self.client.request(
+                leader,
+                ApiKey.PRODUCE,
+                acks=-1,
+                timeout=30_000,
+                topic_data=[{"name": topic, "partition_data": data}],
             )
             _check(response.responses[0].partition_responses[0])
 
@@ -101,14 +104,15 @@ class Topics(Cluster):
         """Return all committed records, with one Fetch per leader. On a single broker that is one instant."""
         partitions = self.describe_topics([topic])[topic].partitions
 
-        def fetch() -> list[Record]:
-            by_leader: dict[Address, list[dict[str, int]]] = {}
+        async def fetch() -> list[Record]:
+            by_leader: dict[str, list[dict[str, int]]] = {}
             for index in range(partitions):
                 entry = {"partition": index, "fetch_offset": 0, "partition_max_bytes": 1 << 26}
-                by_leader.setdefault(self.leader(TopicPartition(topic, index)), []).append(entry)
+                by_leader.setdefault(await self.client.leader(TopicPartition(topic, index)), []).append(entry)
             records: list[Record] = []
             for leader, entries in by_leader.items():
-                response = self.connection(leader).call(
+                response = await self.client.request(
+                    leader,
                     ApiKey.FETCH,
                     replica_id=-1,
                     max_wait=0,

@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 
 from pyspark_sealog.client.decode import Records
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.source.columns import BatchBuilder
 from pyspark_sealog.source.options import source_options
+from wire.client.metadata import TopicPartition
 
 
 def new_builder(url: str, topic: str, **options: str) -> BatchBuilder:

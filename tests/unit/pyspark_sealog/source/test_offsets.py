@@ -2,8 +2,9 @@
 
 import pytest
 
-from pyspark_sealog.client.partitions import OffsetRange, TopicPartition
+from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.source.offsets import START_PREFIX, from_json, rate_limited, split_ranges, to_json
+from wire.client.metadata import TopicPartition
 
 A, B, C = (TopicPartition("t", n) for n in range(3))
 

@@ -61,4 +61,4 @@ def test_tuning_options_of_the_kafka_connector_change_nothing() -> None:
 
 def test_bootstrap_servers_are_parsed_like_kafka_does() -> None:
     servers = {"kafka.bootstrap.servers": "PLAINTEXT://a:1, [::1]:2,"}
-    assert source_options(servers | TOPIC, streaming=False).client.servers == (("a", 1), ("::1", 2))
+    assert source_options(servers | TOPIC, streaming=False).client.servers == ("a:1", "[::1]:2")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pyspark_sealog.client.partitions import TopicPartition
 from pyspark_sealog.errors import TableError
 from pyspark_sealog.tables.position import MARKER, Position, lag, next_batch
+from wire.client.metadata import TopicPartition
 
 A, B = TopicPartition("t", 0), TopicPartition("t", 1)
 POSITION = Position("t", "id-1", "append", 3, {A: 5, B: 0})

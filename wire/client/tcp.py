@@ -6,18 +6,15 @@ import asyncio
 import threading
 from collections import defaultdict
 from concurrent.futures import Future
-from typing import Final
 
-from broker.admin.client import CHANGE_TIMEOUT_S
-from broker.config.listeners import split_address
-from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, Connection
-
-_CORRELATION_ID: Final = slice(8, 12)
-"""Where it is in a request frame."""
+from wire.addresses import split_address
+from wire.client.connection import Connection
+from wire.client.routing import CHANGE_TIMEOUT_S
+from wire.client.settings import PLAINTEXT, AuthenticationError, ClientSecurity
 
 
 class TcpTransport:
-    """A `broker.admin.client.Transport`. Requests to one node take turns. `exchange` may raise AuthenticationError."""
+    """A `Transport`. Requests to one node take turns. `exchange` may raise AuthenticationError."""
 
     def __init__(self, security: ClientSecurity = PLAINTEXT) -> None:
         self._security = security
@@ -46,9 +43,7 @@ class TcpTransport:
                 connection = Connection(
                     *split_address(address), security=self._security, timeout_s=CHANGE_TIMEOUT_S
                 )
-            correlation_id = int.from_bytes(frame[_CORRELATION_ID], "big")
-            connection.send_frame(correlation_id, [frame])
-            result.set_result((connection, bytes(connection.receive_frame(correlation_id))))
+            result.set_result((connection, connection.exchange(frame)))
         except (OSError, ValueError, AuthenticationError) as error:
             if connection is not None:
                 connection.close()
