@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from bench import baseline, machine, publish, render, runner
+from bench import baseline, calls, machine, publish, render, runner
 from bench.figures import FIGURES
 from bench.load import JavaLoad
 from bench.report import Report
@@ -137,6 +137,33 @@ def against_baseline(
             result = baseline.transactions(folder, checkout, seconds=seconds, rounds=rounds)
         else:
             result = baseline.bulk(folder, checkout, megabytes=megabytes, rounds=rounds)
+    click.echo(render.markdown(result))
+
+
+@main.command("calls")
+@click.option("--cluster", is_flag=True, help="Three nodes instead of one.")
+@click.option("--producers", type=click.IntRange(1), help="[default: 64 on one node, 16 on three]")
+@click.option("--transactions", default=2000, show_default=True)
+@click.option("--top", default=40, show_default=True, help="How many functions to list.")
+@click.option(
+    "--checkout",
+    type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True),
+    help="Measure another checkout of sealog.",
+)
+@folder_option
+def count_calls(
+    cluster: bool, producers: int | None, transactions: int, top: int, checkout: Path | None, data: Path | None
+) -> None:
+    """Count the broker's Python calls per transaction, by function. Takes seconds and needs no JVM."""
+    with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
+        result = calls.run(
+            Path(place).resolve(),
+            nodes=3 if cluster else 1,
+            producers=producers or (16 if cluster else 64),
+            transactions=transactions,
+            top=top,
+            checkout=checkout,
+        )
     click.echo(render.markdown(result))
 
 
