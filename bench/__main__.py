@@ -152,7 +152,12 @@ def against_baseline(
 )
 @folder_option
 def count_calls(
-    cluster: bool, producers: int | None, transactions: int, top: int, checkout: Path | None, data: Path | None
+    cluster: bool,
+    producers: int | None,
+    transactions: int,
+    top: int,
+    checkout: Path | None,
+    data: Path | None,
 ) -> None:
     """Count the broker's Python calls per transaction, by function. Takes seconds and needs no JVM."""
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:

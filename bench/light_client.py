@@ -118,7 +118,11 @@ def _init_producer_id(address: str, name: str) -> bytes:
     with closing(RawConnection(address)) as connection:
         while time.monotonic() < deadline:
             response = connection.call(
-                ApiKey.INIT_PRODUCER_ID, "init_producer_id", 4, transactional_id=name, transaction_timeout=60_000
+                ApiKey.INIT_PRODUCER_ID,
+                "init_producer_id",
+                4,
+                transactional_id=name,
+                transaction_timeout=60_000,
             )
             if not response.error_code:
                 return _IDENTITY.pack(response.producer_id, response.producer_epoch)

@@ -677,7 +677,9 @@ class ClusterNode:
         # Each new leader has appended an entry, whose commit this node learns from a heartbeat.
         for _ in range(CHECKPOINT_WAIT_HEARTBEATS):
             replicas = (hosted.replica for hosted in self.replica_manager.active())
-            if any(replica is not None and replica.would_miss_close_checkpoint for replica in replicas):
+            if any(
+                replica is not None and replica.writer.would_miss_close_checkpoint for replica in replicas
+            ):
                 await sleep(self._scheduler, self._heartbeat_ms)
         await self.shards.write_out()
         self.leaderships.close()

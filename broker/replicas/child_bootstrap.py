@@ -135,7 +135,7 @@ class ChildBootstrap:
         for group in record.parents:
             hosted = self._hosted_of(group)
             replica = hosted.replica if hosted is not None else None
-            parent = replica.as_parent() if replica is not None and replica.state == "OPEN" else None
+            parent = replica.chain.as_parent() if replica is not None and replica.state == "OPEN" else None
             if parent is None:
                 return None
             found.append(parent)

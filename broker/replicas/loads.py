@@ -78,10 +78,10 @@ class LoadMeter:
         for group, replica in changed.items():
             self._track(group, replica)
         for one in self._active.values():
-            if one.replica.written_bytes != one.written_bytes:
-                rate = (one.replica.written_bytes - one.written_bytes) / seconds
+            if one.replica.writer.written_bytes != one.written_bytes:
+                rate = (one.replica.writer.written_bytes - one.written_bytes) / seconds
                 one.bytes_per_s += SMOOTHING * (rate - one.bytes_per_s)
-                one.written_bytes = one.replica.written_bytes
+                one.written_bytes = one.replica.writer.written_bytes
                 one.log_bytes = _size(one.replica)
             else:
                 one.bytes_per_s *= 1 - SMOOTHING
@@ -95,7 +95,9 @@ class LoadMeter:
                 self._ended.add(group)
             return
         if one is None or one.replica is not replica:
-            one = _Measured(replica, replica.written_bytes, log_bytes=_size(replica), reported=reported)
+            one = _Measured(
+                replica, replica.writer.written_bytes, log_bytes=_size(replica), reported=reported
+            )
         self._measured[group] = self._active[group] = one
         self._ended.discard(group)
 
@@ -126,7 +128,7 @@ class LoadMeter:
         if one.bytes_per_s >= POLICY.busy_bytes_per_s:
             indexes = one.replica.active.indexes.items()
             sizes = tuple((partition, index.size_bytes) for partition, index in indexes if index.size_bytes)
-        return Load(int(one.bytes_per_s), round(one.replica.flush_ms, 1), one.log_bytes, sizes)
+        return Load(int(one.bytes_per_s), round(one.replica.writer.flush_ms, 1), one.log_bytes, sizes)
 
 
 def _size(replica: RangeReplica) -> int:

@@ -336,7 +336,7 @@ class ReplicaManager:
         """
         if type(message) is AppendRequest:
             replica = self.replica_of(group) if message.entries else None
-            return replica is None or replica.make_room(message.entries)
+            return replica is None or replica.writer.make_room(message.entries)
         return not (type(message) is SnapshotRequest and self.disk_guard.is_full and _is_range(group))
 
     def create_again(self, hosted: HostedReplica) -> None:
@@ -355,7 +355,7 @@ class ReplicaManager:
             hosted.move(Stage.FAILED)
         self._stop(hosted)
         if hosted.replica is not None:
-            hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed}
+            hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.writer.unsealed}
         hosted.range = hosted.deleter = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
 

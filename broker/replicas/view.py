@@ -123,7 +123,9 @@ class RangesView:
         replica = led.replica
         if led.has_committed_in_term:
             return not replica.is_retired
-        is_complete = self._has_failed_alone(hosted) and replica.term_at(replica.commit_index) == replica.term
+        is_complete = (
+            self._has_failed_alone(hosted) and replica.chain.term_at(replica.commit_index) == replica.term
+        )
         return is_complete and not replica.is_retired
 
     def group_has_committed_in_term(self, group: int) -> bool:

@@ -90,7 +90,7 @@ def _relevant_segments(log: CleanupLog, policy: CleanupPolicy) -> Sequence[Segme
         if segment in partly_expired
         or segment.generation
         or (segment.state == "SEALED" and not segment.runs)
-        or (has_limits and log.replica.is_ancestor(segment))
+        or (has_limits and log.replica.chain.is_ancestor(segment))
     ]
 
 
@@ -113,12 +113,12 @@ def _describe(
     numbers = {segment: number for number, segment in enumerate(segments)}
     candidates = []
     for segment, number in numbers.items():
-        state = replica.names.get(replica.slot_of(segment), NEVER_CLEANED)
+        state = replica.chain.names.get(replica.chain.slot_of(segment), NEVER_CLEANED)
         dirty = set(state.dirty)
         live = [extent for extent in extents_of(segment) if not log.is_expired(extent)]
         own_bytes = sum(extent.size_bytes for extent in extents_of(segment))
         live_bytes = sum(extent.size_bytes for extent in live)
-        is_ancestor = replica.is_ancestor(segment)
+        is_ancestor = replica.chain.is_ancestor(segment)
         foreign_bytes = _foreign_bytes(segment, own_bytes, live_bytes, policy) if is_ancestor else 0
         was_seen = segment.generation > 0 or state.cleaned_ms is not None or not segment.runs
         extents = [
@@ -155,7 +155,7 @@ def _join_parents(replica: RangeReplica) -> dict[Segment, Segment]:
         for parent, segment in pairwise(replica.segments)
         if segment.header.parents == (parent.segment_id,)
         and (parent.header.first, parent.header.last) == (segment.header.first, segment.header.last)
-        and replica.spans_of(segment) == replica.spans_of(parent)
+        and replica.chain.spans_of(segment) == replica.chain.spans_of(parent)
     }
 
 
@@ -164,7 +164,7 @@ def next_generations(replica: RangeReplica, segments: Sequence[Segment]) -> Iter
     highest: Counter[int] = Counter()
     for segment in replica.segments:
         highest[segment.segment_id] = max(highest[segment.segment_id], segment.generation)
-    for (segment_id, _), state in replica.names.items():
+    for (segment_id, _), state in replica.chain.names.items():
         highest[segment_id] = max(highest[segment_id], state.generation)
     for segment in segments:
         highest[segment.segment_id] += 1
@@ -197,7 +197,7 @@ def _job_segments(
                 segment_id=segment.segment_id,
                 generation=segment.generation,
                 becomes=generation,
-                is_ancestor=log.replica.is_ancestor(segment),
+                is_ancestor=log.replica.chain.is_ancestor(segment),
                 partitions=partitions,
                 dirty=frozenset(extent.partition for extent in candidate.extents if extent.dirty),
                 cleaned_ms=candidate.cleaned_ms if keeps_state else None,

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 
 import msgpack
-from msgspec import Struct, field
+from msgspec import Struct
 
 from storage.log.partition_transactions import PartitionTransactions
 from storage.segment.format import unpack
@@ -20,10 +20,19 @@ AbortedRange = tuple[int, int, int, int]
 """(partition, producer id, first offset, last offset)"""
 
 
-class _Unresolved(Struct, eq=False):
+class _Producer(Struct, eq=False, gc=False):
+    """A producer id that has unresolved transactions."""
+
+    unresolved: int = 0
+    last_offsets: dict[int, int] = {}
+    """By partition: where its last transactional batch ends."""
+
+
+class _Unresolved(Struct, eq=False, gc=False):
     """One unresolved transaction."""
 
-    writes: dict[int, list[int]] = field(default_factory=dict)
+    producer: _Producer
+    writes: dict[int, tuple[int, ...]] = {}
     """By partition: the first and last offset of each stretch in which its producer wrote for no other
     transaction. There is more than one stretch only if a delayed batch follows those of a later transaction."""
     prepares: tuple[tuple[int, LossTerms], ...] = ()
@@ -38,13 +47,12 @@ class RangeTransactions:
     Pass in the committed entries in log order, through `add_batch` and `apply`.
     """
 
-    __slots__ = ("_latest", "_partitions", "_unresolved", "released")
+    __slots__ = ("_partitions", "_producers", "_unresolved", "released")
 
     def __init__(self, partitions: Mapping[int, PartitionTransactions]) -> None:
         self._partitions = partitions
         self._unresolved: dict[TxnKey, _Unresolved] = {}
-        self._latest: dict[tuple[int, int], list[int]] = {}
-        """By (partition, producer id): the `writes` that hold the producer's last batch, while they are unresolved."""
+        self._producers: dict[int, _Producer] = {}
         self.released: dict[int, None] = {}
         """The partitions whose last stable offset an Outcomes entry may have moved. The owner clears it."""
 
@@ -53,17 +61,16 @@ class RangeTransactions:
     def add_batch(self, key: TxnKey, partition: int, first: int, last: int) -> None:
         """Add a transactional batch with these inclusive offsets."""
         transaction = self._unresolved.get(key) or self._begin(key)
-        offsets = transaction.writes.get(partition)
-        writer = partition, key[0]
-        if offsets is None:
-            self._latest[writer] = transaction.writes[partition] = [first, last]
+        writes, last_offsets = transaction.writes, transaction.producer.last_offsets
+        if partition not in writes:
+            writes[partition] = first, last
             self._partitions[partition].opened(key, first)
             transaction.is_open = True
-        elif self._latest.get(writer) is offsets:
-            offsets[-1] = last
+        elif last_offsets.get(partition) == writes[partition][-1]:
+            writes[partition] = (*writes[partition][:-1], last)
         else:
-            offsets += first, last
-            self._latest[writer] = offsets
+            writes[partition] += first, last
+        last_offsets[partition] = last
 
     def apply(self, entry: Prepare | Outcomes, term: int) -> list[AbortedRange]:
         """Apply a control entry of `term`, and return the offset ranges that it aborted."""
@@ -73,52 +80,63 @@ class RangeTransactions:
         aborted = list(entry.revoked)
         for partition, *values in aborted:
             self._partitions[partition].add_aborted(*values)
-        for key in entry.committed:
-            self._resolve(key, None)
-        for key in entry.aborted:
-            self._resolve(key, aborted)
+        self._resolve(entry.committed, None)
+        self._resolve(entry.aborted, aborted)
         return aborted
 
     def _begin(self, key: TxnKey) -> _Unresolved:
-        transaction = self._unresolved[key] = _Unresolved()
+        producer = self._producers.get(key[0])
+        if producer is None:
+            producer = self._producers[key[0]] = _Producer()
+        producer.unresolved += 1
+        transaction = self._unresolved[key] = _Unresolved(producer)
         return transaction
 
     # fault point: range-transactions.prepare
     def _prepare(self, entry: Prepare, term: int) -> None:
         prepare = term, entry.loss_terms
+        added = (prepare,)
         for key in entry.keys:
             transaction = self._unresolved.get(key) or self._begin(key)
             if prepare not in transaction.prepares:
-                transaction.prepares += (prepare,)
+                transaction.prepares += added
 
-    def _resolve(self, key: TxnKey, aborted: list[AbortedRange] | None) -> None:
-        transaction = self._unresolved.pop(key, None)
-        if transaction is None:
-            return
-        producer_id = key[0]
-        for partition, offsets in transaction.writes.items():
+    def _resolve(self, keys: Iterable[TxnKey], aborted: list[AbortedRange] | None) -> None:
+        for key in keys:
+            transaction = self._unresolved.pop(key, None)
+            if transaction is None:
+                continue
+            transaction.producer.unresolved -= 1
+            if not transaction.producer.unresolved:
+                del self._producers[key[0]]
             if aborted is not None:
-                for first, last in zip(offsets[::2], offsets[1::2], strict=True):
-                    self._partitions[partition].add_aborted(producer_id, first, last)
-                    aborted.append((partition, producer_id, first, last))
-            if transaction.is_open and self._partitions[partition].closed(key):
-                self.released[partition] = None
-            if self._latest.get((partition, producer_id)) is offsets:
-                del self._latest[partition, producer_id]
+                for partition, offsets in transaction.writes.items():
+                    for first, last in zip(offsets[::2], offsets[1::2], strict=True):
+                        self._partitions[partition].add_aborted(key[0], first, last)
+                        aborted.append((partition, key[0], first, last))
+            if transaction.is_open:
+                self._close(key, transaction, self.released)
+
+    def _close(self, key: TxnKey, transaction: _Unresolved, released: dict[int, None]) -> None:
+        transaction.is_open = False
+        for partition in transaction.writes:
+            if self._partitions[partition].closed(key):
+                released[partition] = None
 
     # The one input that is not in the log.
 
-    def show_committed(self, key: TxnKey) -> list[int]:
-        """Let readers see a committed transaction before its Outcomes entry. It stays unresolved.
+    def show_committed(self, keys: Iterable[TxnKey]) -> list[int]:
+        """Let readers see committed transactions before their Outcomes entry. They stay unresolved.
 
         Returns:
             The partitions whose last stable offset may have moved.
         """
-        transaction = self._unresolved.get(key)
-        if transaction is None or not transaction.is_open:
-            return []
-        transaction.is_open = False
-        return [partition for partition in transaction.writes if self._partitions[partition].closed(key)]
+        released: dict[int, None] = {}
+        for key in keys:
+            transaction = self._unresolved.get(key)
+            if transaction is not None and transaction.is_open:
+                self._close(key, transaction, released)
+        return list(released)
 
     # Queries.
 
@@ -142,6 +160,18 @@ class RangeTransactions:
         """Return whether the transaction is unresolved and has a Prepare entry, here or in an ancestor."""
         transaction = self._unresolved.get(key)
         return transaction is not None and bool(transaction.prepares)
+
+    def votes(self, keys: Iterable[TxnKey], first: int, last: int, joined_term: int) -> list[int | None]:
+        """Return the `vote` on each transaction. It is worked out once for neighbours with the same Prepare entries."""
+        votes: list[int | None] = []
+        previous = vote = None
+        for key in keys:
+            transaction = self._unresolved.get(key)
+            prepares = transaction.prepares if transaction is not None else ()
+            if prepares != previous:
+                previous, vote = prepares, self.vote(key, first, last, joined_term)
+            votes.append(vote)
+        return votes
 
     # fault point: range-transactions.vote
     def vote(self, key: TxnKey, first: int, last: int, joined_term: int) -> int | None:
@@ -189,7 +219,7 @@ class RangeTransactions:
                     key,
                     transaction.prepares,
                     [
-                        (partition, self._latest.get((partition, key[0])) is offsets, offsets)
+                        (partition, transaction.producer.last_offsets.get(partition) == offsets[-1], offsets)
                         for partition, offsets in transaction.writes.items()
                     ],
                 )
@@ -204,10 +234,9 @@ class RangeTransactions:
 
         After a merge there is one snapshot for each parent. Aborted ranges are not part of a snapshot.
         """
-        for key in self._unresolved:
-            self.show_committed(key)
+        self.show_committed(self._unresolved)
         self._unresolved.clear()
-        self._latest.clear()
+        self._producers.clear()
         lowest, highest = min(self._partitions), max(self._partitions)
         opened: list[tuple[int, int, TxnKey]] = []
         for packed in snapshots:
@@ -218,10 +247,11 @@ class RangeTransactions:
                         self._prepare(Prepare(own, [key]), term)
                 for partition, is_latest, offsets in writes:
                     if lowest <= partition <= highest:
-                        (self._unresolved.get(key) or self._begin(key)).writes[partition] = offsets
+                        transaction = self._unresolved.get(key) or self._begin(key)
+                        transaction.writes[partition] = tuple(offsets)
                         opened.append((partition, offsets[0], key))
                         if is_latest:
-                            self._latest[partition, producer_id] = offsets
+                            transaction.producer.last_offsets[partition] = offsets[-1]
         for partition, first, key in sorted(opened):
             self._partitions[partition].opened(key, first)
 

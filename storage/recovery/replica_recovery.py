@@ -231,8 +231,7 @@ class ReplicaRecovery(ChainScan):
             record.index = numbering.last_index + 1
             numbering.add(record.index, entry.position, entry.term)
             segment.entries += 1
-            timestamp = entry.header.max_timestamp if isinstance(entry, ScannedEntry) else 0
-            record.into_index(segment, entry.position, entry.term, timestamp, self.config.run_bytes)
+            record.into_index(segment, entry.position, entry.term, self.config.run_bytes)
             self.uncommitted.append(record)
             if isinstance(entry, ControlEntry):
                 if entry.flag == MEMBERS_FLAG:
@@ -271,7 +270,7 @@ class ReplicaRecovery(ChainScan):
                 entry.position,
                 f"partition {partition} continues at offset {header.base_offset}, not {log.end_offset}",
             )
-        return Uncommitted.of_batch(log, header, entry.txn_seq, 0, self.now_ms)
+        return Uncommitted.of_batch(log, header, b"", entry.txn_seq, 0, self.now_ms)
 
     def _roll(self, segment: Segment, entry: ControlEntry, record: Uncommitted) -> Roll:
         try:

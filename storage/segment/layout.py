@@ -42,7 +42,7 @@ class RangeHooks(NamedTuple):
     """Called when a leader has committed the first entry of its term."""
 
 
-class Appended(Struct, frozen=True):
+class Appended(Struct, frozen=True, gc=False):
     """The location of an appended batch, or of the original if it is a duplicate. Pass `lsn` to `when_durable`."""
 
     base_offset: int

@@ -65,6 +65,9 @@ class Prepare(Struct, frozen=True, array_like=True, tag=1):
     loss_terms: LossTerms
     keys: list[TxnKey]
 
+    def named(self) -> set[TxnKey]:
+        return set(self.keys)
+
 
 class Outcomes(Struct, frozen=True, array_like=True, tag=2):
     """Resolves transactions whose outcomes are committed at their coordinators."""
@@ -73,6 +76,9 @@ class Outcomes(Struct, frozen=True, array_like=True, tag=2):
     aborted: list[TxnKey]
     revoked: list[tuple[int, int, int, int]] = []
     """(partition, producer id, first offset, last offset) of resolved batches that an unsafe recovery aborts."""
+
+    def named(self) -> set[TxnKey]:
+        return {*self.committed, *self.aborted}
 
 
 TransactionEntry = Prepare | Outcomes

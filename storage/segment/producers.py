@@ -50,7 +50,7 @@ class SequenceOverlap(KafkaError):
         self.last_base_offset = last_base_offset
 
 
-class ProducerState(Struct, frozen=True):
+class ProducerState(Struct, frozen=True, gc=False):
     """One producer in one partition. An update replaces it, so that the old one can serve as the undo record."""
 
     epoch: int
@@ -111,7 +111,7 @@ class ProducerStates:
         return len(self.states)
 
     def check(
-        self, header: BatchHeader, now_ms: int, *, require_known_producer: bool = False
+        self, header: BatchHeader, now_ms: int, require_known_producer: bool = False
     ) -> Duplicate | None:
         """Check a batch's epoch and sequence. Returns None if it may be appended, or the original's offsets for a
         retry.

@@ -77,7 +77,7 @@ def _segments(node: Controller, topic: ReplicatedTopic) -> tuple[messages.Segmen
             continue
         segments = log.segments
         for at, one in enumerate(segments):
-            parents = log.parents_of(one) or _predecessors(one, segments[:at])
+            parents = log.chain.parents_of(one) or _predecessors(one, segments[:at])
             records = sum(
                 index.end_offset - index.start_offset
                 for partition, index in one.indexes.items()

@@ -348,7 +348,7 @@ class Recovery:
 
     def _make_sole_voter(self, group: int, record: RangeRecord) -> None:
         with closing(self._open(group, record)) as replica:
-            if replica.members_known()[-1][1] != self._alone:
+            if replica.chain.members_known()[-1][1] != self._alone:
                 term, index = self._terms[group], replica.last_index + 1
                 replica.write(None, [StoredEntry(term, index, MEMBERSHIP, self._alone)])
 

@@ -94,7 +94,11 @@ class DurableEnds:
             if hosted is None:
                 self._is_outdated |= self._ends.pop(group, None) is not None
             elif hosted.replica is not None:
-                ends = {one.segment_id: one.durable_end for one in hosted.replica.unsealed if one.durable_end}
+                ends = {
+                    one.segment_id: one.durable_end
+                    for one in hosted.replica.writer.unsealed
+                    if one.durable_end
+                }
                 self._is_outdated |= ends != self._ends.get(group)
                 self._ends[group] = ends
 

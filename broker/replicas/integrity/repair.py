@@ -232,7 +232,7 @@ class ReplicaRepair:
         replica = hosted.replica if hosted is not None else None
         asked_at = replica.last_index if replica is not None else 0
         while replica is not None and replica.leads and not replica.is_retiring:
-            for segment in replica.own_segments:
+            for segment in replica.chain.own_segments:
                 numbering = segment.numbering
                 if segment.state == "SEALED" and numbering.last_index > asked_at:
                     respond(

@@ -78,9 +78,10 @@ class SegmentSource:
         files = tuple(
             SegmentFile(segment.segment_id, segment.generation, segment.file_size)
             for segment in replica.segments
-            if segment.state == "SEALED" and (not request.ancestors_only or replica.is_ancestor(segment))
+            if segment.state == "SEALED"
+            and (not request.ancestors_only or replica.chain.is_ancestor(segment))
         )
-        ancestry = replica.ancestry
+        ancestry = replica.chain.ancestry
         respond(SegmentList(files, ancestry.packed() if ancestry.lasts or ancestry.ends else None))
 
     def _read_chunk(

@@ -70,7 +70,7 @@ class RangeGroup:
         return self.group
 
     def members_in_log(self) -> Iterable[tuple[int, Membership]]:
-        return [(index, membership.decode(packed)) for index, packed in self.replica.members_known()]
+        return [(index, membership.decode(packed)) for index, packed in self.replica.chain.members_known()]
 
     # The log.
 
@@ -83,13 +83,13 @@ class RangeGroup:
         return self.replica.last_index
 
     def term_at(self, index: int) -> int | None:
-        return self.replica.term_at(index)
+        return self.replica.chain.term_at(index)
 
     def entries(self, first: int, last: int, max_bytes: int) -> Sequence[Entry]:
         if first in self._loading:
             return ()
         try:
-            found = self.replica.entries(
+            found = self.replica.chain.entries(
                 first, last, max_bytes, cached_only=self._loads.get(first, 0) < MAX_LOADS
             )
         except ColdRead as cold:
@@ -115,17 +115,17 @@ class RangeGroup:
         self.replica.write(truncate_from, entries)
 
     def await_write(self, callback: Done) -> bool:
-        if not self.replica.is_behind:
+        if not self.replica.writer.is_behind:
             return False
-        self.replica.when_caught_up([callback])
+        self.replica.writer.when_caught_up([callback])
         return True
 
     def finish_writes(self) -> None:
-        if self.replica.is_behind:
+        if self.replica.writer.is_behind:
             self.replica.active.file().drain()
 
     def when_all_durable(self, callback: Done) -> None:
-        self.replica.when_all_durable(callback)
+        self.replica.writer.when_all_durable(callback)
 
     # The machine.
 

@@ -77,7 +77,7 @@ class RangeRestore:
             FetchFailed: Nothing was changed. Raised `BACKOFF_MS` after the failure.
             OSError: The local disk failed. The replica must not be used any more.
         """
-        identity = self._replica.identity
+        identity = self._replica.chain.identity
         staging = SnapshotStaging(
             self._disk, identity.directory, identity.topic_id, identity.first, identity.last
         )
@@ -104,7 +104,7 @@ class RangeRestore:
             await completion(self._deleter.when_idle)
         # From here on, only a restart can go back to the old log.
         self._deleter.close()
-        await completion(self._replica.when_all_durable)
+        await completion(self._replica.writer.when_all_durable)
 
         self.step = Step.SWITCHING
         await completion(staging.name)

@@ -74,7 +74,7 @@ class ReplicaLog(CleanupLog):
         needed = needed_from(self.hosted)
         return {
             segment
-            for segment in self.replica.own_segments
+            for segment in self.replica.chain.own_segments
             if needed is not None and segment.numbering.last_index >= needed
         }
 

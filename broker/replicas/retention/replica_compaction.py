@@ -119,7 +119,7 @@ class ReplicaCompaction:
             self._cache,
             readonly=True,
             generation=one.generation,
-            is_ancestor=self._replica.is_ancestor_id(one.segment_id),
+            is_ancestor=self._replica.chain.is_ancestor_id(one.segment_id),
         )
         if segment.state != "SEALED":
             segment.close()
@@ -135,10 +135,10 @@ class ReplicaCompaction:
             if (parsed := parse_name(name)) is not None and parsed.suffix == SEGMENT_SUFFIX
         }
         replica, now_ms = self._replica, self._scheduler.now_ms()
-        names = {slot: one for slot, one in replica.names.items() if slot[0] in left}
+        names = {slot: one for slot, one in replica.chain.names.items() if slot[0] in left}
         for part in parts:
-            names.pop(replica.slot_of(part), None)
-        return names | {replica.slot_of(old): one.state(now_ms) for old, one in results}
+            names.pop(replica.chain.slot_of(part), None)
+        return names | {replica.chain.slot_of(old): one.state(now_ms) for old, one in results}
 
     async def _discard(self, job: Job) -> None:
         """Remove what a failed job has written, which may be what fills the disk. A restart removes what remains."""
@@ -153,11 +153,11 @@ class ReplicaCompaction:
         """Read from the new files, and remove the old ones. So would a restart, because the list does not name them."""
         paths = []
         for olds, new in replacements:
-            self._replica.replace_segments(olds, new)
+            self._replica.chain.replace_segments(olds, new)
             for old in olds:
                 old.close()
                 paths += files_of(self._disk, old.path)
-        self._replica.compacted(names)
+        self._replica.chain.compacted(names)
         for path in paths:
             try:
                 with suppress(FileNotFoundError):

@@ -57,7 +57,7 @@ class RangeLog:
         return self.replica.is_closed(key)
 
     def show_committed(self, key: TxnKey) -> None:
-        self.replica.show_committed(key)
+        self.replica.show_committed((key,))
 
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
         try:

@@ -16,13 +16,13 @@ Everything runs on one thread. Callbacks are never run by the call that register
 from __future__ import annotations
 
 import contextlib
+import errno
 import math
-from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final, Literal
+from typing import Final, Literal
 
 from typing_extensions import Buffer
 
@@ -40,10 +40,11 @@ from storage.segment.entry_framing import JOIN_BELOW_BYTES, EntryFramer
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
     GUARDED_BYTES,
+    HEADER_BLOCK_BYTES,
     MEMBERS_FLAG,
     encode_control_entry,
 )
-from storage.segment.layout import RangeHooks
+from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeHooks
 from storage.segment.numbering import NORMAL, EntryLike
 from storage.segment.payloads import Roll, is_batch
 from storage.segment.segment_file import Segment
@@ -63,21 +64,34 @@ A commit must wait for an early flush in flight before it starts its own, which 
 saves.
 """
 _PAYLOAD: Final = attrgetter("payload")
-
-Unwritten = tuple[Uncommitted, Any, int, int]
-"""(record, batch, txn_seq, max timestamp), or for a control entry (record, payload, flag, 0).
-
-The batch gets its base offset and leader epoch when it is written.
-"""
+RETRY_FRACTION: Final = 8
+"""A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
 
 
-class ChainWriter(RangeChain, ABC):
-    """The files of a range. `RangeReplica` decides what is written and what is committed."""
+class ChainWriter:
+    """The files of a range. `RangeReplica` decides what is written and what is committed.
 
-    def __init__(self, disk: Disk, scheduler: Scheduler, hooks: RangeHooks, recovered: Recovered) -> None:
-        super().__init__(recovered)
+    Args:
+        on_durable: Called when a flush has made the entries up to this index durable on this node.
+        on_stop: Called first when the log fails or is closed.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        scheduler: Scheduler,
+        hooks: RangeHooks,
+        recovered: Recovered,
+        on_durable: Callable[[int], None],
+        on_stop: Callable[[KafkaError], None],
+    ) -> None:
+        self.chain = RangeChain(recovered)
+        self.config = recovered.config
+        self.directory = recovered.identity.directory
+        self._on_durable = on_durable
+        self._on_stop = on_stop
         self.transactions = recovered.transactions or RangeTransactions(
-            {log.partition: log.transactions for log in self._partitions}
+            {log.partition: log.transactions for log in self.chain.partitions}
         )
         """The unresolved transactions of the committed log."""
         self.flush_ms = 0.0
@@ -85,19 +99,23 @@ class ChainWriter(RangeChain, ABC):
         self._disk = disk
         self._scheduler = scheduler
         self._hooks = hooks
-        self._state: State = "OPEN"
-        self._failure: KafkaError | None = None
+        self.state: State = "OPEN"
+        self.failure: KafkaError | None = None
+        """The error that failed the log."""
         self._framer = EntryFramer()
-        self._uncommitted = deque(recovered.uncommitted)
+        self.uncommitted = deque(recovered.uncommitted)
         """Written entries above the commit index, in order."""
+        self.closed = deque(one.closing.named() for one in self.uncommitted if one.closing is not None)
+        """For each Prepare and Outcomes entry among them, the transactions that it names."""
         self._rolled = deque(recovered.rolled)
-        self._unsealed = [segment for segment in self._segments if segment.state != "SEALED"]
-        self._log_lsn = 0
-        """The flusher's position: the bytes written, plus one for each truncation."""
-        self._flusher = GroupFlusher(scheduler, self, self.config.flush_linger_ms)
-        self._flusher.lingering_bytes = LINGERING_BYTES
+        self.unsealed = [segment for segment in self.chain.segments if segment.state != "SEALED"]
+        """The active segment and those being sealed."""
+        self.written_bytes = 0
+        """The flusher's position: the bytes written since the replica was opened, plus one for each truncation."""
+        self.flusher = GroupFlusher(scheduler, self, self.config.flush_linger_ms)
+        self.flusher.lingering_bytes = LINGERING_BYTES
         self._round: FlushRound | None = None
-        self._round_index = self._written_index = self.last_index
+        self._round_index = self._written_index = self.chain.last_index
         """The last entry that the running flush round covers, and the last entry of the log."""
         self._flush_began_ms = 0.0
         self._slow_flushes = 0
@@ -107,32 +125,22 @@ class ChainWriter(RangeChain, ABC):
         """Removed segments whose files stay open until the flush in flight ends."""
         self._sealer = Sealer(disk, scheduler, self._on_sealed, self.fail)
         self._checkpointer = checkpoint.Checkpointer(disk)
-        self._activate(self._active)
+        self._follow_active()
         self._captured_index = 0
         if self._rolled and self._rolled[0].committed:
             scheduler.call_soon(self._resume_rolls)
 
     def _resume_rolls(self) -> None:
         """Finish the committed rolls that recovery found."""
-        if self._state == "OPEN":
+        if self.state == "OPEN":
             for rolled in self._rolled:
                 if rolled.committed:
                     self._roll_committed(rolled)
             self._seal_next()
 
-    @property
-    def state(self) -> State:
-        return self._state
-
-    @property
-    def failure(self) -> KafkaError | None:
-        """The error that failed the log, or None."""
-        return self._failure
-
-    @property
-    def unsealed(self) -> Sequence[Segment]:
-        """The active segment and those being sealed."""
-        return self._unsealed
+    def reconfigure(self, config: LogConfig) -> None:
+        self.config = config
+        self.check_at = self._retry_roll_at = 0
 
     # Writing.
 
@@ -141,9 +149,9 @@ class ChainWriter(RangeChain, ABC):
 
         Entries without records are always accepted, so that elections and rolls work on a full disk.
         """
-        active = self._active
+        active = self.chain.active
         needed = active.end + ENTRY_HEADER_BYTES * len(entries) + sum(map(len, map(_PAYLOAD, entries)))
-        if needed <= active.allocated or self._state != "OPEN":
+        if needed <= active.allocated or self.state != "OPEN":
             return True
         try:
             self._grow(needed, replicating=True)
@@ -153,9 +161,19 @@ class ChainWriter(RangeChain, ABC):
             return not (has_records and error.errno in NO_SPACE)
         return True
 
+    def reserve(self, size_bytes: int, *, is_internal: bool = False) -> None:
+        """Grow the active segment for `size_bytes` of a leader's entries. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
+        active = self.chain.active
+        if active.end + size_bytes > MAX_SEGMENT_BYTES:
+            raise KafkaError(ErrorCode.kafka_storage_error, f"{active.path} is full and cannot be rolled")
+        try:
+            self._grow(active.end + size_bytes, is_internal=is_internal)
+        except OSError as error:
+            raise KafkaError(ErrorCode.kafka_storage_error, f"{active.path} cannot grow: {error}") from error
+
     def _grow(self, needed: int, *, replicating: bool = False, is_internal: bool = False) -> None:
         """Reserve `needed` bytes in the active segment, if the disk guard allows it. Raises OSError."""
-        active = self._active
+        active = self.chain.active
         is_internal |= self.config.is_internal
         reserve = partial(active.reserve_at_least if is_internal else active.reserve, needed, self.config)
         guard = self._hooks.disk_guard
@@ -165,9 +183,9 @@ class ChainWriter(RangeChain, ABC):
             size_bytes = active.growth(needed, self.config)
             guard.grow(size_bytes, reserve, replicating=replicating, is_internal=is_internal)
 
-    def _write_entries(self, entries: Sequence[Unwritten], term: int) -> None:
+    def write(self, entries: Sequence[Uncommitted], term: int) -> None:
         """Write entries of `term` to the active segment with one system call. Raises OSError."""
-        segment = self._active
+        segment = self.chain.active
         numbering = segment.numbering
         index = numbering.last_index
         start = position = segment.end
@@ -175,35 +193,66 @@ class ChainWriter(RangeChain, ABC):
         claim = min(segment.durable_end, segment.committed_end)
         salt, run_bytes, frame = segment.salt, self.config.run_bytes, self._framer.frame
         buffers: list[Buffer] = []
-        for record, data, detail, timestamp in entries:
+        for record in entries:
             record.index = index = index + 1
             if position >= sample_at:
                 sample_at = numbering.add(index, position, term)
-            log = record.log
-            if log is not None:
-                buffers += frame(salt, position, claim, term, log.partition, detail, record.base_offset, data)
+            if record.log is not None:
+                partition, txn_seq = record.log.partition, record.transaction[2] if record.transaction else 0
+                buffers += frame(
+                    salt, position, claim, term, partition, txn_seq, record.base_offset, record.data
+                )
             else:
-                buffers.append(encode_control_entry(detail, data, term, claim, salt, position))
-                if detail == MEMBERS_FLAG:
-                    numbering.members.append((index, data))
-            record.into_index(segment, position, term, timestamp, run_bytes)
-            self._uncommitted.append(record)
+                payload = bytes(record.data)
+                buffers.append(encode_control_entry(record.flag, payload, term, claim, salt, position))
+                if record.closing is not None:
+                    self.closed.append(record.closing.named())
+                elif record.flag == MEMBERS_FLAG:
+                    numbering.members.append((index, payload))
+            record.into_index(segment, position, term, run_bytes)
+            record.data = b""
             position += record.size
+        self.uncommitted += entries
         self._written_index = numbering.last_index = index
         segment.entries += len(entries)
         if position > segment.allocated:
             segment.reserve_at_least(position, self.config)
         if position - start < JOIN_BELOW_BYTES * len(buffers):
             buffers = [b"".join(buffers)]
-        self._log_lsn += self._file.append(buffers, start)
+        self.written_bytes += self._file.append(buffers, start)
         segment.end = position
+
+    def commit_to(self, index: int) -> tuple[int | None, dict[int, None]]:
+        """Apply the entries up to `index` to the high watermarks and the transactions.
+
+        Returns:
+            The append position of the last of them, if there are any, and the partitions whose readers can go on.
+        """
+        self.chain.commit_index = index
+        records, transactions = self.uncommitted, self.transactions
+        lsn, moved = None, transactions.released
+        while records and records[0].index <= index:
+            record = records.popleft()
+            record.commit(transactions)
+            lsn = record.lsn
+            if record.log is not None:
+                moved[record.log.partition] = None
+            elif record.closing is not None:
+                self.closed.popleft()
+            elif record.roll is not None:
+                self._roll_committed(record.roll)
+                self._seal_next()
+        if self._captured_index:
+            self._write_checkpoint()
+        transactions.released = {}
+        return lsn, moved
 
     # Writes that a slow device has moved to a thread.
 
     @property
     def is_behind(self) -> bool:
         """Whether written entries have yet to reach the page cache. Only the active segment can have any."""
-        return self._state == "OPEN" and self._file.is_behind
+        return self.state == "OPEN" and self._file.is_behind
 
     def when_caught_up(self, callbacks: list[Outcome]) -> None:
         """Call back when the entries written so far are in the page cache. Requires `is_behind`."""
@@ -211,45 +260,90 @@ class ChainWriter(RangeChain, ABC):
         def written(error: OSError | None) -> None:
             if error is not None:
                 self.fail(error)
-            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self._refusal())
+            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self.refusal())
 
         self._file.when_written(written)
 
     # Rolls.
 
-    def _activate(self, segment: Segment) -> None:
-        self._active, self._file = segment, segment.file()
-        self._check_at = 0
+    def _follow_active(self) -> None:
+        segment = self.chain.active
+        self._file = segment.file()
+        self.check_at = 0
         """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
         self._retry_roll_at = 0
         """If a roll could not create its file, the position before which none is due."""
         self._checkpointer.follow(segment)
 
+    def is_roll_due(self) -> bool:
+        """Return whether the active segment has reached a limit, and move `check_at` on."""
+        segment, config = self.chain.active, self.config
+        # No entry is smaller than GUARDED_BYTES.
+        index_room = (config.max_index_entries - segment.runs) * GUARDED_BYTES
+        room = min(HEADER_BLOCK_BYTES + config.segment_bytes - segment.end, index_room)
+        room = max(room, self._retry_roll_at - segment.end)
+        self.check_at = segment.end + min(room, self._bytes_to_checkpoint())
+        return room <= 0
+
+    def begin_roll(self, roll: Roll, term: int, submit: Callable[[], bool]) -> bool:
+        """Roll as the leader. `submit` proposes and writes the roll entry, and returns whether it has.
+
+        Returns False if it has not, or if there is no space or file descriptor for the child. Raises OSError.
+        """
+        # The child comes first, because a full disk can postpone a roll only while no entry announces it.
+        parent = self.chain.active
+        try:
+            child = parent.create_child(roll, self._written_index + 1, term, self.config)
+        except OSError as error:
+            if error.errno not in NO_SPACE and error.errno != errno.EMFILE:
+                raise
+            self._retry_roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
+        else:
+            if submit():
+                self._roll_into(child, roll)
+                parent.file().drain()  # The child must never have entries while its parent lacks some.
+                # Only now, so that the flush that makes the roll durable also covers the child and its name.
+                self.flusher.wrote_for_flush(self.written_bytes)
+                return True
+            child.close()
+            self._disk.remove(child.path)
+        # A later roll uses the same name, and must not find this file after a power cut.
+        self._disk.flush_dir(self.directory)
+        return False
+
+    def follow_roll(self, record: Uncommitted, roll: Roll, term: int) -> None:
+        """Write a leader's roll entry. Recovery relies on the child being created first. Raises OSError."""
+        child = self.chain.active.create_child(roll, self._written_index + 1, term, self.config)
+        try:
+            self.write([record], term)
+            self._file.drain()  # The child must never have entries while its parent lacks some.
+        except OSError:
+            child.close()
+            raise
+        self._roll_into(child, roll)
+
     def _roll_into(self, child: Segment, roll: Roll) -> None:
         """End the active segment, whose last entry is `roll`, and continue in `child`."""
-        parent = self._active
+        parent = self.chain.active
         self._folder_is_new = True
         parent.change_state("FULL")
         self.expire_producers()
-        rolled = self._uncommitted[-1].roll = Rolled(parent, self._partitions)
-        if roll.retires:
-            self._retired_at = self._written_index
+        rolled = self.uncommitted[-1].roll = Rolled(parent, self.chain.partitions)
         self._rolled.append(rolled)
-        self._segments.append(child)
-        self._numbered.append(child)
-        self._unsealed.append(child)
-        self._activate(child)
+        self.unsealed.append(child)
+        self.chain.add_child(child, retires=roll.retires)
+        self._follow_active()
 
     def expire_producers(self) -> int:
         """Remove producers idle for `producer_ttl_ms` and return their number. Also runs at every roll."""
         now_ms = self._scheduler.now_ms()
-        return sum(log.producers.expire(now_ms, self.config.producer_ttl_ms) for log in self._partitions)
+        return sum(log.producers.expire(now_ms, self.config.producer_ttl_ms) for log in self.chain.partitions)
 
     def _roll_committed(self, rolled: Rolled) -> None:
         rolled.committed = True
         parent = rolled.parent
         if parent.durable_end < parent.end:
-            self._flusher.request(self._log_lsn)  # Its footer has to wait for that.
+            self.flusher.request(self.written_bytes)  # Its footer has to wait for that.
         if self._hooks.on_rolled is not None:
             self._hooks.on_rolled()
 
@@ -267,34 +361,34 @@ class ChainWriter(RangeChain, ABC):
     def _on_sealed(self, segment: Segment) -> None:
         with contextlib.suppress(OSError):  # Startup removes the checkpoint if this fails.
             self._disk.remove(checkpoint.path_of(segment))
-        self._unsealed.remove(segment)
+        self.unsealed.remove(segment)
         if self._hooks.on_sealed is not None:
             self._hooks.on_sealed(segment.segment_id, segment.end_offsets())
         self._seal_next()
 
     # Truncation.
 
-    def _truncate(self, index: int) -> list[Uncommitted]:
-        """Durably remove the entries from `index` on, and return them. Blocks on disk I/O and raises OSError.
+    def truncate(self, index: int) -> None:
+        """Durably remove the entries from `index` on. Blocks on disk I/O and raises OSError.
 
         Queued batches must already be rolled back.
         """
-        if index <= self._commit_index:
+        if index <= self.chain.commit_index:
             raise AssertionError(f"entry {index} is committed and would be truncated")
-        cut_at = self._active.end
-        removed = []
+        cut_at = self.chain.active.end
         children = []
-        while self._uncommitted and self._uncommitted[-1].index >= index:
-            record = self._uncommitted.pop()
+        while self.uncommitted and self.uncommitted[-1].index >= index:
+            record = self.uncommitted.pop()
             if record.roll is not None:
-                children.append(self._active)
+                children.append(self.chain.active)
                 self._drop_child(record.roll)
+            elif record.closing is not None:
+                self.closed.pop()
             record.roll_back()
-            removed.append(record)
             cut_at = record.position
-        segment = self._active
+        segment = self.chain.active
         segment.numbering.truncate(index)
-        self._written_index = self.last_index
+        self._written_index = self.chain.last_index
         segment.cut(cut_at, self.config)
         # The children go last, because recovery takes a roll entry without its child for a lost file.
         for child in children:
@@ -306,24 +400,20 @@ class ChainWriter(RangeChain, ABC):
         else:
             self._close_gone()
         self._checkpointer.discard()
-        self._check_at = 0
-        self._log_lsn += 1
-        return removed
+        self.check_at = 0
+        self.written_bytes += 1
 
     def _drop_child(self, rolled: Rolled) -> None:
         """Take the emptied child of a truncated roll out of the chain. The caller removes its file.
 
         It has no checkpoint, because none of its entries was committed.
         """
-        parent, child = rolled.parent, self._active
+        parent, child = rolled.parent, self.chain.active
         assert self._rolled[-1] is rolled
-        if self._retired_at == parent.numbering.last_index:
-            self._retired_at = 0
         self._rolled.pop()
-        self._segments.pop()
-        self._numbered.pop()
-        self._unsealed.remove(child)
-        self._activate(parent)
+        self.unsealed.remove(child)
+        self.chain.drop_child()
+        self._follow_active()
         parent.change_state("WRITABLE")
         self._gone.append(child)
         if self._round is not None:
@@ -337,7 +427,7 @@ class ChainWriter(RangeChain, ABC):
 
     def when_all_durable(self, callback: Outcome) -> None:
         """Call back when all written entries are durable on this node. They may still be uncommitted."""
-        self._flusher.when_durable(self._log_lsn, callback)
+        self.flusher.when_durable(self.written_bytes, callback)
 
     def start_round(self) -> None:
         """Flush all files with unflushed bytes in parallel. Called by the `GroupFlusher`."""
@@ -346,7 +436,7 @@ class ChainWriter(RangeChain, ABC):
         folder = None
         if self._folder_is_new:
             folder, self._folder_is_new = self.directory, False
-        self._round = FlushRound(self._disk, self._unsealed, folder, self._flushed)
+        self._round = FlushRound(self._disk, self.unsealed, folder, self._flushed)
         if not self._round.awaited:
             # A truncation has already flushed everything.
             self._scheduler.call_soon(self._flushed, None)
@@ -364,46 +454,42 @@ class ChainWriter(RangeChain, ABC):
         self.flush_ms += (took_ms - self.flush_ms) / 8
         if took_ms > QUICK_FLUSH_MS or self._slow_flushes:
             self._slow_flushes = 0 if took_ms <= QUICK_FLUSH_MS else self._slow_flushes + 1
-            self._flusher.lingering_bytes = LINGERING_BYTES if self._slow_flushes < SLOW_FLUSHES else math.inf
+            self.flusher.lingering_bytes = LINGERING_BYTES if self._slow_flushes < SLOW_FLUSHES else math.inf
         index = self._round_index
-        callbacks = self._flusher.round_done()
+        callbacks = self.flusher.round_done()
         if self._captured_index:
             self._write_checkpoint()
-        if len(self._unsealed) > 1:
+        if len(self.unsealed) > 1:
             self._sealer.proceed()
-        self._flusher.proceed()
+        self.flusher.proceed()
         if callbacks:
             notify_all_callbacks(self._scheduler, callbacks, None)
-        self._durable_to(index)
-
-    @abstractmethod
-    def _durable_to(self, index: int) -> None:
-        """Called when a flush has made the entries up to `index` durable on this node."""
+        self._on_durable(index)
 
     # Checkpoints cover only committed entries, so recovery can treat everything in one as committed.
 
-    def _capture_if_due(self) -> None:
+    def capture_if_due(self) -> None:
         """Capture a checkpoint if one is due. All appends must have been written."""
-        active, last, config = self._active, self._checkpointer, self.config
+        active, last, config = self.chain.active, self._checkpointer, self.config
         if (
             active.entries - last.entries >= config.checkpoint_entries
             or active.end - last.position >= config.checkpoint_bytes
         ) and last.is_idle:
-            last.capture(self._partitions, self._transactions_at_end())
+            last.capture(self.chain.partitions, self._transactions_at_end())
             self._captured_index = self._written_index
 
     def _bytes_to_checkpoint(self) -> int:
         """Return a lower bound for how much the active segment must grow before a checkpoint is due."""
-        active, last, config = self._active, self._checkpointer, self.config
+        active, last, config = self.chain.active, self._checkpointer, self.config
         entries = config.checkpoint_entries - (active.entries - last.entries)
         return min(entries * GUARDED_BYTES, config.checkpoint_bytes - (active.end - last.position))
 
     # fault point: replica.transactions-at-end
     def _transactions_at_end(self) -> checkpoint.Transactions:
-        active = self._active
+        active = self.chain.active
         aborted = {partition: flat[:] for partition, flat in active.aborted.items()}
-        transactions = self.transactions.copy() if self._uncommitted else self.transactions
-        for record in self._uncommitted:
+        transactions = self.transactions.copy() if self.uncommitted else self.transactions
+        for record in self.uncommitted:
             for partition, *values in record.apply_to(transactions):
                 if record.segment is active:
                     aborted.setdefault(partition, []).extend(values)
@@ -411,61 +497,62 @@ class ChainWriter(RangeChain, ABC):
 
     def _write_checkpoint(self) -> None:
         """Write the captured checkpoint if its entries are both committed and durable."""
-        active = self._active
-        if self._captured_index <= self._commit_index and active.durable_end >= self._checkpointer.position:
+        active = self.chain.active
+        if (
+            self._captured_index <= self.chain.commit_index
+            and active.durable_end >= self._checkpointer.position
+        ):
             self._captured_index = 0
             self._checkpointer.flushed()
 
     def _wants_close_checkpoint(self) -> bool:
-        unchecked = self._active.end - self._checkpointer.position
-        return self._state == "OPEN" and unchecked >= self.config.close_checkpoint_bytes
+        unchecked = self.chain.active.end - self._checkpointer.position
+        return self.state == "OPEN" and unchecked >= self.config.close_checkpoint_bytes
 
     @property
     def would_miss_close_checkpoint(self) -> bool:
         """Whether uncommitted entries would keep `close` from writing a checkpoint that the next start needs."""
-        return self._wants_close_checkpoint() and bool(self._uncommitted)
+        return self._wants_close_checkpoint() and bool(self.uncommitted)
 
     # Failure and shutdown.
 
-    def check_readable(self) -> None:
-        if self._state == "CLOSED":
-            raise self._refusal()
-
-    def _refusal(self) -> KafkaError:
-        if self._failure is not None:
-            return self._failure
+    def refusal(self) -> KafkaError:
+        """Return the error for using a log that has failed or is closed."""
+        if self.failure is not None:
+            return self.failure
         return KafkaError(
-            ErrorCode.kafka_storage_error, f"the log in {self.directory} is {self._state.lower()}"
+            ErrorCode.kafka_storage_error, f"the log in {self.directory} is {self.state.lower()}"
         )
 
     def _stop(self, error: KafkaError) -> list[Outcome]:
         """End all work on the files, and return the callbacks that waited for a flush."""
+        self._on_stop(error)
         if self._round is not None:
             self._round.abandon()
             self._round = None
         self._sealer.stop()
         self._checkpointer.stop()
         self._close_gone()
-        return self._flusher.stop(error)
+        return self.flusher.stop(error)
 
     def fail(self, error: OSError) -> None:
         """Fail the log permanently after a write or flush error.
 
         The data may be lost, and a repeated flush could falsely report success.
         """
-        if self._state != "OPEN":
+        if self.state != "OPEN":
             return
-        self._failure = KafkaError(
+        self.failure = KafkaError(
             ErrorCode.kafka_storage_error, f"the log in {self.directory} failed: {error}"
         )
-        self._failure.__cause__ = error
-        self._state = "FAILED"
+        self.failure.__cause__ = error
+        self.state = "FAILED"
         if self._hooks.disk_guard is not None:
             self._hooks.disk_guard.note_error(error)
-        callbacks = self._stop(self._failure)
+        callbacks = self._stop(self.failure)
         if self._hooks.on_failed is not None:
-            self._hooks.on_failed(self._failure)
-        notify_all_callbacks(self._scheduler, callbacks, self._failure)
+            self._hooks.on_failed(self.failure)
+        notify_all_callbacks(self._scheduler, callbacks, self.failure)
 
     def close(self, *, flush: bool = True) -> None:
         """Flush synchronously, notify those who waited for that, and close the files.
@@ -476,29 +563,29 @@ class ChainWriter(RangeChain, ABC):
         Raises:
             OSError: A write or flush has failed, now or earlier. The files are closed regardless.
         """
-        if self._state == "CLOSED":
+        if self.state == "CLOSED":
             return
-        if self._state == "OPEN" and flush:
+        if self.state == "OPEN" and flush:
             try:
                 self._flush_now()
             except OSError as error:
                 self.fail(error)
             else:
                 self._write_close_checkpoint()
-        was_open = self._state == "OPEN"
-        self._state = "CLOSED"
+        was_open = self.state == "OPEN"
+        self.state = "CLOSED"
         if was_open:
-            refusal = self._refusal()
+            refusal = self.refusal()
             notify_all_callbacks(self._scheduler, self._stop(refusal), None if flush else refusal)
-        for segment in self._segments:
+        for segment in self.chain.segments:
             segment.close()
-        if self._failure is not None and isinstance(self._failure.__cause__, OSError):
-            raise self._failure.__cause__
+        if self.failure is not None and isinstance(self.failure.__cause__, OSError):
+            raise self.failure.__cause__
 
     def _flush_now(self) -> None:
         if self.is_behind:
             self._file.drain()
-        for segment in self._unsealed:
+        for segment in self.unsealed:
             if segment.durable_end >= segment.end:
                 continue
             if self._round is None:
@@ -506,14 +593,14 @@ class ChainWriter(RangeChain, ABC):
             else:
                 # The flush in flight may have failed, and the kernel reports that only once.
                 segment.rewrite(segment.durable_end, segment.end)
-        if not all(segment.durable_end for segment in self._unsealed):
+        if not all(segment.durable_end for segment in self.unsealed):
             # The name of a new segment becomes durable with its first bytes.
             self._disk.flush_dir(self.directory)
-        for segment in self._unsealed:
+        for segment in self.unsealed:
             segment.durable_end = segment.end
 
     def _write_close_checkpoint(self) -> None:
-        if self._wants_close_checkpoint() and not self._uncommitted:
-            packed = checkpoint.capture(self._active, self._partitions, self._transactions_at_end())
+        if self._wants_close_checkpoint() and not self.uncommitted:
+            packed = checkpoint.capture(self.chain.active, self.chain.partitions, self._transactions_at_end())
             with contextlib.suppress(OSError):
-                checkpoint.write_now(self._disk, self._active, packed)
+                checkpoint.write_now(self._disk, self.chain.active, packed)

@@ -48,9 +48,9 @@ def droppable(replica: RangeReplica) -> list[Segment]:
             break
         sealed.append(segment)
     found: list[Segment] = []
-    has_own = any(one.state == "SEALED" for one in replica.own_segments)
+    has_own = any(one.state == "SEALED" for one in replica.chain.own_segments)
     for segment in sealed[:-1]:
-        is_needed = not has_own and segment.segment_id in replica.ancestry.lasts
+        is_needed = not has_own and segment.segment_id in replica.chain.ancestry.lasts
         if is_needed or not is_hidden(replica, segment):
             break
         found.append(segment)
@@ -92,7 +92,7 @@ class SegmentDeleter:
             return ()
         dropped = droppable(replica)
         for segment in dropped:
-            replica.drop_segment(segment)
+            replica.chain.drop_segment(segment)
             segment.close()
             self._paths.extend(files_of(self._disk, segment.path))
         if self.is_idle and self._retry is None:

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Sequence
 from msgspec import Struct
 
 from storage.log.partition import PartitionLog
-from storage.log.range_reader import RangeReader
 from storage.log.replicated.ancestry import NONE, Ancestry, Parent, Span
 from storage.log.replicated.compacted_names import Names, Slot
 from storage.log.replicated.entry_reader import read_entries
@@ -41,19 +40,19 @@ class Recovered(Struct):
     transactions: RangeTransactions | None = None
 
 
-class RangeChain(RangeReader):
+class RangeChain:
     """A range's segments and the Raft entries in them."""
 
     def __init__(self, recovered: Recovered) -> None:
-        self.identity = identity = recovered.identity
-        super().__init__(identity.first, identity.last, recovered.config, recovered.partitions)
-        self.directory = identity.directory
+        self.identity = recovered.identity
+        self.partitions = recovered.partitions
         self.names = recovered.names
         """The compaction state of the segments; see `broker.replicas.retention.replica_compaction`."""
-        self._segments = recovered.segments
-        self._active = self._segments[-1]
-        self._commit_index = recovered.commit_index
-        self._retired_at = recovered.retired_at
+        self.segments = recovered.segments
+        """In log order, ending with the active one."""
+        self.active = self.segments[-1]
+        self.commit_index = recovered.commit_index
+        self.retired_at = recovered.retired_at
         """The index of the retire entry, committed or not, or 0 if there is none."""
         self._take_ancestry(recovered.ancestry)
         self._numbered: list[Segment] = []
@@ -65,15 +64,6 @@ class RangeChain(RangeReader):
         self._ancestors = ancestry.by_file
         self._ancestor_ids = ancestry.ids
 
-    @property
-    def active(self) -> Segment:
-        return self._active
-
-    @property
-    def segments(self) -> tuple[Segment, ...]:
-        """The segments in log order, ending with the active one."""
-        return tuple(self._segments)
-
     # Queries, as required by `raftish.core.log.LogView`.
 
     @property
@@ -83,15 +73,11 @@ class RangeChain(RangeReader):
 
     @property
     def last_index(self) -> int:
-        return self._active.numbering.last_index
+        return self.active.numbering.last_index
 
     @property
     def last_term(self) -> int:
         return self.term_at(self.last_index) or 0
-
-    @property
-    def commit_index(self) -> int:
-        return self._commit_index
 
     def term_at(self, index: int) -> int | None:
         """Return an entry's term, or None if it is not in the log. The term of `first_index - 1` is also known."""
@@ -120,7 +106,7 @@ class RangeChain(RangeReader):
     @property
     def own_segments(self) -> list[Segment]:
         """The range's segments, excluding its ancestors."""
-        return [one for one in self._segments if not self.is_ancestor(one)]
+        return [one for one in self.segments if not self.is_ancestor(one)]
 
     def is_ancestor(self, segment: Segment) -> bool:
         return segment.segment_id in self._ancestor_ids
@@ -131,7 +117,7 @@ class RangeChain(RangeReader):
     def spans_of(self, segment: Segment) -> tuple[Span, ...]:
         """Return the segment's partitions that apply to this range."""
         if not self.is_ancestor(segment):
-            return ((self.first, self.last),)
+            return ((self.identity.first, self.identity.last),)
         return self._ancestors[segment.segment_id, segment.generation].spans
 
     def slot_of(self, segment: Segment) -> Slot:
@@ -148,15 +134,15 @@ class RangeChain(RangeReader):
     @property
     def is_retired(self) -> bool:
         """Whether the retire entry is committed, so that other ranges take over the partitions permanently."""
-        return 0 < self._retired_at <= self._commit_index
+        return 0 < self.retired_at <= self.commit_index
 
     def as_parent(self) -> Parent | None:
         """Return the range as input for its children, or None until it is retired and sealed on this node."""
-        segments = self._segments[:-1]
+        segments = self.segments[:-1]
         if not self.is_retired or any(segment.state != "SEALED" for segment in segments):
             return None
-        ends = {log.partition: log.end_offset for log in self._partitions if log.end_offset}
-        return Parent((self.first, self.last), segments, self.ancestry, ends, self.names)
+        ends = {log.partition: log.end_offset for log in self.partitions if log.end_offset}
+        return Parent((self.identity.first, self.identity.last), segments, self.ancestry, ends, self.names)
 
     def _segment_of(self, index: int) -> Segment | None:
         at = bisect_right(self._numbered, index, key=_first_index) - 1
@@ -166,31 +152,47 @@ class RangeChain(RangeReader):
     def _find_numbered(self) -> None:
         """Find the suffix of segments that Raft can use. It ends at a compacted one, which lacks entries."""
         self._numbered.clear()
-        for segment in reversed(self._segments):
+        for segment in reversed(self.segments):
             if segment.generation or self.is_ancestor(segment):
                 break
             self._numbered.insert(0, segment)
 
+    def add_child(self, child: Segment, *, retires: bool) -> None:
+        """Continue in `child`, after the roll or retire entry that is the last of the active segment."""
+        if retires:
+            self.retired_at = self.last_index
+        self.segments.append(child)
+        self._numbered.append(child)
+        self.active = child
+
+    def drop_child(self) -> None:
+        """Undo `add_child`, because its roll entry is about to be truncated."""
+        self.segments.pop()
+        self._numbered.pop()
+        self.active = self.segments[-1]
+        if self.retired_at == self.last_index:
+            self.retired_at = 0
+
     def compacted(self, names: Names) -> None:
         """Record the new compaction state after compacted files have replaced their segments."""
         self.names = names
-        there = {(one.segment_id, one.generation) for one in self._segments}
+        there = {(one.segment_id, one.generation) for one in self.segments}
         ancestry = self.ancestry.now(names)
         self._take_ancestry(ancestry.with_segments(one for one in ancestry.segments if one.file in there))
 
     def replace_segments(self, olds: Sequence[Segment], new: Segment) -> None:
         """Replace consecutive sealed segments with their compacted file. The caller closes the old ones."""
-        self._segments[self._segments.index(olds[-1])] = new
+        self.segments[self.segments.index(olds[-1])] = new
         for old in olds[:-1]:
-            self._segments.remove(old)
-        for log in self._partitions:
+            self.segments.remove(old)
+        for log in self.partitions:
             log.replace_segments(olds, new)
         self._find_numbered()
 
     def drop_segment(self, segment: Segment) -> None:
         """Remove a sealed segment that lies below the log starts. The caller closes it."""
-        self._segments.remove(segment)
-        for log in self._partitions:
+        self.segments.remove(segment)
+        for log in self.partitions:
             log.drop_segment(segment)
         self._find_numbered()
 

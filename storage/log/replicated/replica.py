@@ -19,35 +19,32 @@ This module contains no consensus logic. See docs/raft.md, "The range log as a R
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from itertools import repeat
+from operator import contains
 from typing import Final, Protocol
 
 from typing_extensions import Buffer
 
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.disk_guard import NO_SPACE
 from storage.io.flusher import Outcome, notify_all_callbacks
-from storage.log.partition import PartitionLog
-from storage.log.replicated.chain_writer import ChainWriter, Unwritten
-from storage.log.replicated.closing import ClosingEntries
-from storage.log.replicated.lost_positions import LostPositions
+from storage.log.range_reader import RangeReader
+from storage.log.replicated.append_queue import AppendQueue
+from storage.log.replicated.chain_writer import ChainWriter, State
+from storage.log.replicated.commit_waiters import CommitWaiters
 from storage.log.replicated.range_chain import Recovered
 from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.entry_framing import ASSIGNED_BYTES
 from storage.segment.format import (
     ENTRY_HEADER_BYTES,
-    GUARDED_BYTES,
-    HEADER_BLOCK_BYTES,
     MEMBERS_FLAG,
     NOOP_FLAG,
     ROLL_FLAG,
     TRANSACTION_FLAG,
-    control_entry_size,
 )
 from storage.segment.layout import (
-    MAX_SEGMENT_BYTES,
     Appended,
     LogConfig,
     RangeHooks,
@@ -62,7 +59,6 @@ from storage.segment.payloads import (
     decode,
     encode_batch,
     encode_roll,
-    encode_transaction_entry,
 )
 from storage.segment.segment_file import Segment
 from wire.errors import ErrorCode, KafkaError
@@ -71,8 +67,6 @@ from wire.records.batch import LOG_OVERHEAD, BatchHeader, pack_assigned
 _FLAG_OF: Final = {NOOP: NOOP_FLAG, MEMBERSHIP: MEMBERS_FLAG}
 CLOSING_ITEM_BYTES: Final = 96
 """At least what one transaction or one loss term adds to the log, even in an entry of its own."""
-RETRY_FRACTION: Final = 8
-"""A roll that could not create its file is retried after another 1/RETRY_FRACTION of a segment is appended."""
 MAX_DEFERRED_BYTES: Final = 64 << 10
 """Up to this size, appends that need no flush wait for the barrier in flight, and then share one proposal."""
 
@@ -102,15 +96,29 @@ class Leader(Protocol):
         """Ask all replicas to flush the proposals without waiting for the linger time."""
 
 
-class RangeReplica(ChainWriter):
+class RangeReplica(RangeReader):
     """A range replica, opened by `storage.recovery.replica_recovery`. It is a follower until `begin_leading`.
+
+    It decides what is appended, proposed and committed, and leaves the rest to its parts:
+
+    - `chain` knows the segments, and finds entries by Raft index.
+    - `writer` writes, rolls, truncates and flushes the files.
+    - `transactions` tracks the unresolved transactions of the committed log.
+    - An `AppendQueue` collects the next proposal, and `CommitWaiters` knows who waits for which commit.
 
     Positions ("lsn") count the appends since the replica was opened. All appends of one event-loop iteration are
     proposed together and commit under the position of the last.
     """
 
     def __init__(self, disk: Disk, scheduler: Scheduler, hooks: RangeHooks, recovered: Recovered) -> None:
-        super().__init__(disk, scheduler, hooks, recovered)
+        identity = recovered.identity
+        super().__init__(identity.first, identity.last, recovered.config, recovered.partitions)
+        self.directory = identity.directory
+        self.writer = ChainWriter(disk, scheduler, hooks, recovered, self._on_durable, self._end_leadership)
+        self.chain = self.writer.chain
+        self.transactions = self.writer.transactions
+        self._scheduler = scheduler
+        self._hooks = hooks
         self.term = 0
         """Written into every batch as its leader epoch."""
         self.leads = False
@@ -119,23 +127,14 @@ class RangeReplica(ChainWriter):
         self.has_committed_in_term = False
         """Whether this leader has committed in its term. Its high watermarks then cover those of earlier leaders."""
         self._leader: Leader | None = None
-        self._queue: dict[PartitionLog, list[Unwritten]] = {}
-        """By partition, because writing a partition's batches next to each other makes index runs long."""
-        self._closing = ClosingEntries()
-        self._queued_bytes = 0
-        self._queued_at_ms = 0
-        """The wall-clock time, read once for all batches that are queued together."""
-        self._queue_needs_flush = False
-        for lsn, record in enumerate(self._uncommitted, 1):
+        self._queue = AppendQueue()
+        for lsn, record in enumerate(self.writer.uncommitted, 1):
             record.lsn = lsn
-            if record.closing is not None:
-                self._closing.uncommitted.append(record.closing)
-        self.appended_lsn = self._written_lsn = len(self._uncommitted)
+        self.appended_lsn = self._written_lsn = len(self.writer.uncommitted)
         """The position after everything appended so far. It is ahead of `_written_lsn` while something is queued."""
         self.durable_lsn = 0
         """The position up to which the log is committed."""
-        self._lost = LostPositions()
-        self._waiting: list[tuple[int, Outcome]] = []
+        self._commits = CommitWaiters()
         self._waiting_written: list[Outcome] = []
         self._waiting_replicated: list[Outcome] = []
         """These two wait for the queued entries to be written."""
@@ -144,24 +143,59 @@ class RangeReplica(ChainWriter):
         """Whether the queue waits for a barrier to end, and no `_write_out` is scheduled."""
 
     @property
-    def tail_has_data(self) -> bool:
-        """Whether the active segment has batches, or any are queued."""
-        return bool(self._queue) or any(index.runs for index in self._active.indexes.values())
+    def state(self) -> State:
+        return self.writer.state
 
     @property
-    def written_bytes(self) -> int:
-        """How much was written since the replica was opened."""
-        return self._log_lsn
+    def failure(self) -> KafkaError | None:
+        """The error that failed the log, or None."""
+        return self.writer.failure
+
+    @property
+    def segments(self) -> tuple[Segment, ...]:
+        """The segments in log order, ending with the active one."""
+        return tuple(self.chain.segments)
+
+    @property
+    def active(self) -> Segment:
+        return self.chain.active
+
+    @property
+    def first_index(self) -> int:
+        """The index of the first entry that can be read by Raft index."""
+        return self.chain.first_index
+
+    @property
+    def last_index(self) -> int:
+        return self.chain.last_index
+
+    @property
+    def commit_index(self) -> int:
+        return self.chain.commit_index
+
+    @property
+    def tail_has_data(self) -> bool:
+        """Whether the active segment has batches, or any are queued."""
+        return bool(self._queue.batches) or any(index.runs for index in self.chain.active.indexes.values())
+
+    @property
+    def is_retired(self) -> bool:
+        """Whether the retire entry is committed, so that other ranges take over the partitions permanently."""
+        return self.chain.is_retired
 
     @property
     def is_retiring(self) -> bool:
         """Whether the log has a retire entry. Appends are rejected unless it is truncated."""
-        return self._retired_at > 0
+        return self.chain.retired_at > 0
 
     def reconfigure(self, config: LogConfig) -> None:
         """Apply new limits to subsequent appends and rolls."""
         self.config = config
-        self._check_at = self._retry_roll_at = 0
+        self.writer.reconfigure(config)
+
+    def check_readable(self) -> None:
+        if self.writer.state == "CLOSED":
+            raise self.writer.refusal()
 
     # Leading and following.
 
@@ -169,7 +203,7 @@ class RangeReplica(ChainWriter):
         """Become the leader for `term`. All entries of the Raft log must already be written here."""
         self.stop_leading()
         self.term, self._leader, self.leads = term, leader, True
-        self.has_committed_in_term = self.term_at(self._commit_index) == term
+        self.has_committed_in_term = self.chain.term_at(self.chain.commit_index) == term
 
     def follow(self, term: int) -> None:
         """Become a follower in `term`."""
@@ -194,8 +228,7 @@ class RangeReplica(ChainWriter):
         self._leader = None
         self.leads = self.is_held = self.has_committed_in_term = False
         if error is not None:
-            waiting, self._waiting = self._waiting, []
-            for _, callback in waiting:
+            for callback in self._commits.take_up_to(self.appended_lsn):
                 self._scheduler.call_soon(callback, error)
             self._roll_back_queue(error)
 
@@ -213,7 +246,6 @@ class RangeReplica(ChainWriter):
         partition: int,
         header: BatchHeader,
         batch: Buffer,
-        *,
         txn_seq: int = 0,
         require_known_producer: bool = False,
     ) -> Appended:
@@ -228,102 +260,78 @@ class RangeReplica(ChainWriter):
             KafkaError: Also KAFKA_STORAGE_ERROR if the disk is full, MESSAGE_TOO_LARGE, UNKNOWN_TOPIC_OR_PARTITION,
                 or an error from `ProducerStates.check`. Nothing was appended.
         """
-        if not self.leads or self.is_held or self._retired_at:
+        if not self.leads or self.is_held or self.chain.retired_at:
             raise self._not_appendable()
-        log = self.partition(partition)
+        log = self._by_number.get(partition) or self.partition(partition)
         size = header.size_bytes
         if size > self.config.max_batch_bytes:
             raise KafkaError(
                 ErrorCode.message_too_large,
                 f"a batch of {size} bytes is above the limit of {self.config.max_batch_bytes}",
             )
-        queue, producer_id = self._queue, header.producer_id
-        if not queue:
-            self._queued_at_ms = self._scheduler.now_ms()
-        if producer_id >= 0:
-            duplicate = log.producers.check(
-                header, self._queued_at_ms, require_known_producer=require_known_producer
-            )
+        queue, lsn = self._queue, self.appended_lsn
+        if not queue.batches:
+            queue.now_ms = self._scheduler.now_ms()
+        if header.producer_id >= 0:
+            duplicate = log.producers.check(header, queue.now_ms, require_known_producer)
             if duplicate is not None:
                 is_committed = duplicate.last_offset < log.high_watermark
-                return Appended(*duplicate, self.durable_lsn if is_committed else self.appended_lsn, True)
-        segment = self._active
-        size += ENTRY_HEADER_BYTES
-        queued_bytes = self._queued_bytes + size
+                return Appended(*duplicate, self.durable_lsn if is_committed else lsn, True)
+        segment, queued_bytes = self.chain.active, queue.size_bytes + ENTRY_HEADER_BYTES + size
         if segment.end + queued_bytes > segment.allocated:
-            self._reserve(segment.end + queued_bytes)
-        self._queued_bytes = queued_bytes
-        base_offset = log.end_offset
-        log.end_offset = end_offset = base_offset + header.last_offset_delta + 1
-        record = Uncommitted(log, base_offset, end_offset, size, self._written_lsn, producer_id)
-        if producer_id >= 0:
-            record.producer_before = log.producers.update(header, base_offset, self._queued_at_ms)
-        if txn_seq:
-            record.transaction = (producer_id, header.producer_epoch, txn_seq)
-        entry = (record, batch, txn_seq, header.max_timestamp)
-        if log in queue:
-            queue[log].append(entry)
-        else:
-            queue[log] = [entry]
-        lsn = self.appended_lsn
+            self.writer.reserve(queued_bytes)
+        record = Uncommitted.of_batch(log, header, batch, txn_seq, self._written_lsn, queue.now_ms)
+        queue.batches.append(record)
+        queue.size_bytes = queued_bytes
         if lsn == self._written_lsn:
             self._scheduler.call_soon(self._write_out)
         elif self._is_deferred and queued_bytes > MAX_DEFERRED_BYTES:
             self._end_deferral()
         self.appended_lsn = lsn = lsn + 1
-        return Appended(base_offset, end_offset - 1, lsn, False)
-
-    def _reserve(self, needed: int, *, is_internal: bool = False) -> None:
-        if needed > MAX_SEGMENT_BYTES:
-            raise KafkaError(
-                ErrorCode.kafka_storage_error, f"{self._active.path} is full and cannot be rolled"
-            )
-        try:
-            self._grow(needed, is_internal=is_internal)
-        except OSError as error:
-            raise KafkaError(
-                ErrorCode.kafka_storage_error, f"{self._active.path} cannot grow: {error}"
-            ) from error
+        return Appended(record.base_offset, record.end_offset - 1, lsn, False)
 
     def prepare(self, keys: Collection[TxnKey], loss_terms: LossTerms) -> int:
         """Append a Prepare entry, have it flushed and return its position. Once committed, it holds the vote."""
         self._before_closing(len(keys) and len(keys) + len(loss_terms), needs_flush=True)
-        self._closing.queue_prepare(keys, loss_terms)
+        self._queue.add_prepare(keys, loss_terms)
         return self.appended_lsn
 
     def resolve(self, committed: Collection[TxnKey], aborted: Collection[TxnKey]) -> int:
         """Append an Outcomes entry and return its position. An abort is flushed at once, as readers wait for it."""
         self._before_closing(len(committed) + len(aborted), needs_flush=bool(aborted))
-        self._closing.queue_outcomes(committed, committed=True)
-        self._closing.queue_outcomes(aborted, committed=False)
+        self._queue.add_outcomes(committed, aborted)
         return self.appended_lsn
 
     def _before_closing(self, items: int, *, needs_flush: bool) -> None:
-        if not self.leads or self.is_held or self._retired_at:
+        if not self.leads or self.is_held or self.chain.retired_at:
             raise self._not_appendable()
         if items:
             # Without space the write would fail the replica, and its readers with it. The coordinator asks again.
-            queued_bytes = self._queued_bytes + items * CLOSING_ITEM_BYTES
-            if self._active.end + queued_bytes > self._active.allocated:
-                self._reserve(self._active.end + queued_bytes, is_internal=True)
-            self._queued_bytes = queued_bytes
+            queued_bytes = self._queue.size_bytes + items * CLOSING_ITEM_BYTES
+            if self.chain.active.end + queued_bytes > self.chain.active.allocated:
+                self.writer.reserve(queued_bytes, is_internal=True)
+            self._queue.size_bytes = queued_bytes
             if self.appended_lsn == self._written_lsn:
                 self._scheduler.call_soon(self._write_out)
             self.appended_lsn += 1
-            self._queue_needs_flush |= needs_flush
+            self._queue.needs_flush |= needs_flush
             if needs_flush and self._is_deferred:
                 self._end_deferral()
 
     def _not_appendable(self) -> KafkaError:
-        return self._not_leading() if self._state == "OPEN" else self._refusal()
+        return self._not_leading() if self.writer.state == "OPEN" else self.writer.refusal()
 
     def is_closed(self, key: TxnKey) -> bool:
         """Return whether the transaction is prepared, or a Prepare or Outcomes entry for it awaits its commit."""
-        return self.transactions.is_prepared(key) or key in self._closing
+        return (
+            key in self._queue.closed
+            or any(map(contains, self.writer.closed, repeat(key)))
+            or self.transactions.is_prepared(key)
+        )
 
-    def show_committed(self, key: TxnKey) -> None:
-        """Let readers see a transaction that is known to be committed, before its Outcomes entry is."""
-        partitions = self.transactions.show_committed(key)
+    def show_committed(self, keys: Iterable[TxnKey]) -> None:
+        """Let readers see transactions that are known to be committed, before their Outcomes entry is."""
+        partitions = self.transactions.show_committed(keys)
         if partitions and self._hooks.on_progress is not None:
             self._hooks.on_progress(partitions)
 
@@ -337,8 +345,8 @@ class RangeReplica(ChainWriter):
         """
         if (
             self._barriers_in_flight
-            and not (self._queue_needs_flush or self._waiting_written)
-            and self._queued_bytes <= MAX_DEFERRED_BYTES
+            and not (self._queue.needs_flush or self._waiting_written)
+            and self._queue.size_bytes <= MAX_DEFERRED_BYTES
         ):
             self._is_deferred = True
             return
@@ -354,8 +362,8 @@ class RangeReplica(ChainWriter):
                 self._leader.barrier(partial(self._write_barrier_ended, callbacks))
         if self._waiting_written:
             callbacks, self._waiting_written = self._waiting_written, []
-            if self.is_behind:
-                self.when_caught_up(callbacks)
+            if self.writer.is_behind:
+                self.writer.when_caught_up(callbacks)
             else:
                 notify_all_callbacks(self._scheduler, callbacks, None)
 
@@ -373,30 +381,20 @@ class RangeReplica(ChainWriter):
         """Propose and write the queued batches, followed by the queued Prepare and Outcomes entries."""
         if self.appended_lsn == self._written_lsn:
             return
-        entries: list[Unwritten] = []
-        for batches in self._queue.values():
-            entries += batches
-        closing = self._closing.take_queued() if self._closing.has_queued else ()
-        for content in closing:
-            payload = encode_transaction_entry(content)
-            record = Uncommitted(None, 0, 0, control_entry_size(payload), self._written_lsn, closing=content)
-            entries.append((record, payload, TRANSACTION_FLAG, 0))
-        flush = self._queue_needs_flush
-        if not self._submit(entries, flush):
+        flush = self._queue.needs_flush
+        if not self._submit(self._queue.entries(self._written_lsn), flush):
             self._roll_back_queue(self._not_leading())
             return
-        if closing:
-            self._closing.uncommitted += closing
         if flush:
-            self._flusher.wrote_for_flush(self._log_lsn)
+            self.writer.flusher.wrote_for_flush(self.writer.written_bytes)
         else:
-            self._flusher.wrote(self._log_lsn)
+            self.writer.flusher.wrote(self.writer.written_bytes)
             if self._leader is not None and self._leader.is_alone:
-                self._flusher.linger()
-        if self._active.end >= self._check_at:
+                self.writer.flusher.linger()
+        if self.chain.active.end >= self.writer.check_at:
             self._check_limits()
 
-    def _submit(self, entries: list[Unwritten], flush: bool) -> bool:
+    def _submit(self, entries: list[Uncommitted], flush: bool) -> bool:
         """Propose and write entries that end at `appended_lsn`. Returns False if Raft refused or the log failed."""
         leader = self._leader
         assert leader is not None
@@ -404,55 +402,44 @@ class RangeReplica(ChainWriter):
             linger_ms = 0 if flush else self.config.flush_linger_ms
             if not leader.propose(self._payloads(entries), linger_ms):
                 return False
-        entries[-1][0].lsn = self._written_lsn = self.appended_lsn
-        self._queue = {}
-        self._queued_bytes = 0
-        self._queue_needs_flush = False
+        entries[-1].lsn = self._written_lsn = self.appended_lsn
+        self._queue = AppendQueue()
         try:
-            self._write_entries(entries, self.term)
+            self.writer.write(entries, self.term)
         except OSError as error:
             self.fail(error)
             return False
         return True
 
-    def _payloads(self, entries: list[Unwritten]) -> list[bytes]:
+    def _payloads(self, entries: list[Uncommitted]) -> list[bytes]:
         """Encode entries for the other replicas."""
         payloads = []
-        for record, data, txn_seq, _ in entries:
-            if record.log is not None:
-                head = pack_assigned(record.base_offset, len(data) - LOG_OVERHEAD, self.term)
-                data = encode_batch(record.log.partition, txn_seq, head, memoryview(data)[ASSIGNED_BYTES:])
-            payloads.append(data)
+        for record in entries:
+            if record.log is None:
+                payloads.append(bytes(record.data))
+                continue
+            batch, txn_seq = memoryview(record.data), record.transaction[2] if record.transaction else 0
+            head = pack_assigned(record.base_offset, len(batch) - LOG_OVERHEAD, self.term)
+            payloads.append(encode_batch(record.log.partition, txn_seq, head, batch[ASSIGNED_BYTES:]))
         return payloads
 
     def _roll_back_queue(self, error: KafkaError) -> None:
         """Discard the entries that are not written, and give `error` to those who wait for them."""
-        for batches in self._queue.values():
-            for record, *_ in reversed(batches):
-                record.roll_back()
-        self._closing.take_queued()
-        self._queue, self._queued_bytes, self._queue_needs_flush = {}, 0, False
+        self._queue.roll_back()
+        self._queue = AppendQueue()
         callbacks = self._waiting_written + self._waiting_replicated
         self._waiting_written, self._waiting_replicated = [], []
         if self.appended_lsn > self._written_lsn:
-            self._lost.add(self._written_lsn, self.appended_lsn)
-            callbacks += [callback for lsn, callback in self._waiting if lsn > self._written_lsn]
-            self._waiting = [waiter for waiter in self._waiting if waiter[0] <= self._written_lsn]
+            callbacks += self._commits.roll_back(self._written_lsn, self.appended_lsn)
             self._written_lsn = self.appended_lsn
         for callback in callbacks:
             self._scheduler.call_soon(callback, error)
 
     def _check_limits(self) -> None:
         """Capture a checkpoint and roll if they are due, and work out when to look again."""
-        if not self._queue and self._state == "OPEN":
-            self._capture_if_due()
-        segment, config = self._active, self.config
-        # No entry is smaller than GUARDED_BYTES.
-        index_room = (config.max_index_entries - segment.runs) * GUARDED_BYTES
-        room = min(HEADER_BLOCK_BYTES + config.segment_bytes - segment.end, index_room)
-        room = max(room, self._retry_roll_at - segment.end)
-        self._check_at = segment.end + min(room, self._bytes_to_checkpoint())
-        if room <= 0 and not self._queue:
+        if not self._queue.batches and self.writer.state == "OPEN":
+            self.writer.capture_if_due()
+        if self.writer.is_roll_due() and not self._queue.batches:
             self.roll()
 
     def retire(self) -> bool:
@@ -465,44 +452,24 @@ class RangeReplica(ChainWriter):
         Returns False if the log takes no appends, Raft refuses the entry, or there is no space or file descriptor for
         the segment.
         """
-        parent = self._active
+        parent = self.chain.active
         self._write_queue()
-        if not self.leads or self.is_held or self._retired_at:
+        if not self.leads or self.is_held or self.chain.retired_at:
             return False
-        if self._active is not parent and not retires:
+        if self.chain.active is not parent and not retires:
             return True  # The queued batches have filled the segment.
         roll = Roll(self._hooks.allocate_segment_id(), self._scheduler.now_ms(), retires)
         try:
-            return self._append_roll(roll)
+            return self.writer.begin_roll(roll, self.term, partial(self._submit_roll, roll))
         except OSError as error:
             self.fail(error)
             return False
 
-    def _append_roll(self, roll: Roll) -> bool:
-        # The child comes first, because a full disk can postpone a roll only while no entry announces it.
-        parent = self._active
-        try:
-            child = parent.create_child(roll, self._written_index + 1, self.term, self.config)
-        except OSError as error:
-            if error.errno not in NO_SPACE and error.errno != errno.EMFILE:
-                raise
-            self._retry_roll_at = parent.end + max(1, self.config.segment_bytes // RETRY_FRACTION)
-        else:
-            payload = encode_roll(roll)
-            record = Uncommitted(None, 0, 0, control_entry_size(payload))
-            self.appended_lsn += 1
-            if self._submit([(record, payload, ROLL_FLAG, 0)], True):
-                self._roll_into(child, roll)
-                parent.file().drain()  # The child must never have entries while its parent lacks some.
-                # Only now, so that the flush that makes the roll durable also covers the child and its name.
-                self._flusher.wrote_for_flush(self._log_lsn)
-                return True
-            self.appended_lsn = self._written_lsn
-            child.close()
-            self._disk.remove(child.path)
-        # A later roll uses the same name, and must not find this file after a power cut.
-        self._disk.flush_dir(self.directory)
-        return False
+    def _submit_roll(self, roll: Roll) -> bool:
+        self.appended_lsn += 1
+        is_written = self._submit([Uncommitted.of_control(ROLL_FLAG, encode_roll(roll))], True)
+        self.appended_lsn = self._written_lsn
+        return is_written
 
     # Waiting. A callback gets NOT_LEADER_OR_FOLLOWER if the leadership ends first.
 
@@ -514,8 +481,8 @@ class RangeReplica(ChainWriter):
             self._waiting_written.append(callback)
             if self._is_deferred:
                 self._end_deferral()
-        elif self.is_behind:
-            self.when_caught_up([callback])
+        elif self.writer.is_behind:
+            self.writer.when_caught_up([callback])
         else:
             self._scheduler.call_soon(callback, None)
 
@@ -541,35 +508,35 @@ class RangeReplica(ChainWriter):
 
     def when_committed(self, lsn: int, callback: Outcome) -> bool:
         """Like `when_durable`, but leave the flush to the linger time. Returns whether the callback has to wait."""
-        if lsn <= self._lost.highest and lsn in self._lost:
+        if lsn <= self._commits.lost.highest and lsn in self._commits.lost:
             self._scheduler.call_soon(callback, self._not_leading())
         elif lsn <= self.durable_lsn:
             self._scheduler.call_soon(callback, None)
         elif not self.leads:
             self._scheduler.call_soon(callback, self._not_appendable())
         else:
-            self._waiting.append((lsn, callback))
+            self._commits.waiting.setdefault(lsn, []).append(callback)
             return True
         return False
 
     def when_all_committed(self, callback: Outcome) -> None:
         """Call back when all appends so far that were not rolled back are committed."""
         self._write_queue()
-        self.when_durable(self._uncommitted[-1].lsn if self._uncommitted else 0, callback)
+        self.when_durable(self.writer.uncommitted[-1].lsn if self.writer.uncommitted else 0, callback)
 
     def request_flush(self) -> None:
         """Have all replicas flush all appends so far, without waiting for the linger time."""
         if self.appended_lsn > self._written_lsn:
-            self._queue_needs_flush = True
+            self._queue.needs_flush = True
             if self._is_deferred:
                 self._end_deferral()
         elif self._leader is not None:
-            self._flusher.request(self._log_lsn)
+            self.writer.flusher.request(self.writer.written_bytes)
             self._leader.flush_now()
 
     def was_rolled_back(self, lsn: int) -> bool:
         """Whether the append at this position was removed again, because Raft refused or truncated it."""
-        return lsn in self._lost
+        return lsn in self._commits.lost
 
     # The entries that Raft appends: those of other leaders, no-ops and membership changes.
 
@@ -578,8 +545,8 @@ class RangeReplica(ChainWriter):
 
         Raises OSError, which also fails the replica.
         """
-        if self._state != "OPEN":
-            raise OSError(errno.EIO, f"the log in {self.directory} is {self._state.lower()}")
+        if self.writer.state != "OPEN":
+            raise OSError(errno.EIO, f"the log in {self.directory} is {self.writer.state.lower()}")
         if truncate_from is None and not entries:
             return
         try:
@@ -597,68 +564,48 @@ class RangeReplica(ChainWriter):
         except OSError as error:
             self.fail(error)
             raise
-        self._flusher.wrote(self._log_lsn)
-        if self._active.end >= self._check_at:
+        self.writer.flusher.wrote(self.writer.written_bytes)
+        if self.chain.active.end >= self.writer.check_at:
             self._check_limits()
 
-    def _write_roll(self, record: Uncommitted, entry: EntryLike, roll: Roll) -> Segment:
-        """Write a leader's roll entry and return its child. Recovery relies on the child being created first."""
-        child = self._active.create_child(roll, entry.index, entry.term, self.config)
-        try:
-            self._write_entries([(record, entry.payload, ROLL_FLAG, 0)], entry.term)
-            self._file.drain()  # The child must never have entries while its parent lacks some.
-        except OSError:
-            child.close()
-            raise
-        return child
-
     def _roll_back_from(self, index: int) -> None:
-        for record in self._truncate(index):
-            if record.closing is not None:
-                self._closing.uncommitted.pop()
-        self._lost.add(
-            self._uncommitted[-1].lsn if self._uncommitted else self.durable_lsn, self.appended_lsn
-        )
+        self.writer.truncate(index)
+        kept = self.writer.uncommitted
+        self._commits.lost.add(kept[-1].lsn if kept else self.durable_lsn, self.appended_lsn)
 
     def _write_received(self, entries: Sequence[EntryLike]) -> None:
-        if entries[0].index != self._written_index + 1:
-            raise AssertionError(f"entry {entries[0].index} after {self._written_index}")
+        if entries[0].index != self.chain.last_index + 1:
+            raise AssertionError(f"entry {entries[0].index} after {self.chain.last_index}")
         # A membership entry overtakes what its leader has queued, so it must not count as a later position.
         step = int(self.appended_lsn == self._written_lsn)
         lsn, term, now_ms = self._written_lsn, entries[0].term, self._scheduler.now_ms()
-        unwritten: list[Unwritten] = []
+        unwritten: list[Uncommitted] = []
         for entry in entries:
             lsn += step
             if entry.term != term:
                 if unwritten:
-                    self._write_entries(unwritten, term)
+                    self.writer.write(unwritten, term)
                 unwritten, term = [], entry.term
             payload = entry.payload
             content = decode(payload, term) if entry.kind == NORMAL else None
             if isinstance(content, Batch):
-                header, partition = content.header, content.partition
-                log = (
-                    self._partitions[partition - self.first] if self.first <= partition <= self.last else None
-                )
+                header, log = content.header, self._by_number.get(content.partition)
                 if log is None or header.base_offset != log.end_offset:
                     raise self._misplaced(content)
-                record = Uncommitted.of_batch(log, header, content.txn_seq, lsn, now_ms)
-                unwritten.append((record, content.data, content.txn_seq, header.max_timestamp))
-                continue
-            record = Uncommitted(None, 0, 0, control_entry_size(payload), lsn)
-            if content is None:
-                unwritten.append((record, payload, _FLAG_OF[entry.kind], 0))
+                unwritten.append(
+                    Uncommitted.of_batch(log, header, content.data, content.txn_seq, lsn, now_ms)
+                )
+            elif content is None:
+                unwritten.append(Uncommitted.of_control(_FLAG_OF[entry.kind], payload, lsn))
             elif isinstance(content, Roll):
                 if unwritten:
-                    self._write_entries(unwritten, term)
+                    self.writer.write(unwritten, term)
                 unwritten = []
-                self._roll_into(self._write_roll(record, entry, content), content)
+                self.writer.follow_roll(Uncommitted.of_control(ROLL_FLAG, payload, lsn), content, term)
             else:
-                record.closing = content
-                self._closing.uncommitted.append(content)
-                unwritten.append((record, payload, TRANSACTION_FLAG, 0))
+                unwritten.append(Uncommitted.of_control(TRANSACTION_FLAG, payload, lsn, content))
         if unwritten:
-            self._write_entries(unwritten, term)
+            self.writer.write(unwritten, term)
         if step:
             self.appended_lsn = self._written_lsn = lsn
 
@@ -672,55 +619,33 @@ class RangeReplica(ChainWriter):
 
     # Committing.
 
-    def _durable_to(self, index: int) -> None:
+    def _on_durable(self, index: int) -> None:
         if self._leader is not None and self._leader.commit_alone(index):
             self.commit_to(index)
 
     def commit_to(self, index: int) -> None:
         """Commit all entries up to `index`. They must be written on this node but need not be durable here."""
-        if index <= self._commit_index:
+        if index <= self.chain.commit_index:
             return
-        self._commit_index = index
-        moved: dict[int, None] = {}
-        records, transactions = self._uncommitted, self.transactions
-        while records and records[0].index <= index:
-            record = records.popleft()
-            record.commit(transactions)
-            self.durable_lsn = record.lsn
-            if record.log is not None:
-                moved[record.log.partition] = None
-            elif record.closing is not None:
-                self._closing.uncommitted.popleft()
-            elif record.roll is not None:
-                self._roll_committed(record.roll)
-                self._seal_next()
+        lsn, moved = self.writer.commit_to(index)
+        if lsn is not None:
+            self.durable_lsn = lsn
         if self.leads and not self.has_committed_in_term:
-            self.has_committed_in_term = self.term_at(index) == self.term
+            self.has_committed_in_term = self.chain.term_at(index) == self.term
             if self.has_committed_in_term and self._hooks.on_committed_in_term is not None:
                 self._hooks.on_committed_in_term()
-        if self._captured_index:
-            self._write_checkpoint()
-        if transactions.released:
-            moved |= transactions.released
-            transactions.released.clear()
         if moved and self._hooks.on_progress is not None:
             self._hooks.on_progress(moved)
-        if self._waiting:
-            waiting, self._waiting, reached = self._waiting, [], []
-            for waiter in waiting:
-                if waiter[0] <= self.durable_lsn:
-                    reached.append(waiter[1])
-                else:
-                    self._waiting.append(waiter)
-            notify_all_callbacks(self._scheduler, reached, None)
+        if self._commits.waiting:
+            notify_all_callbacks(self._scheduler, self._commits.take_up_to(self.durable_lsn), None)
 
-    # Shutdown.
+    # Failure and shutdown.
 
-    def _stop(self, error: KafkaError) -> list[Outcome]:
-        self._end_leadership(error)
-        return super()._stop(error)
+    def fail(self, error: OSError) -> None:
+        """Fail the log permanently after a write or flush error."""
+        self.writer.fail(error)
 
     def close(self, *, flush: bool = True) -> None:
         """Roll back the queued entries, then close as `ChainWriter.close` does."""
         self.stop_leading()
-        super().close(flush=flush)
+        self.writer.close(flush=flush)

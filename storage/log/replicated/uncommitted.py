@@ -11,11 +11,12 @@ from collections.abc import Sequence
 
 import msgpack
 from msgspec import Struct
+from typing_extensions import Buffer
 
 from storage.log.checkpoint import producers_snapshot
 from storage.log.partition import PartitionLog
 from storage.log.transactions import AbortedRange, RangeTransactions
-from storage.segment.format import ENTRY_HEADER_BYTES
+from storage.segment.format import ENTRY_HEADER_BYTES, control_entry_size
 from storage.segment.payloads import Outcomes, Prepare, TxnKey
 from storage.segment.producers import ProducerState
 from storage.segment.segment_file import Segment
@@ -33,6 +34,10 @@ class Uncommitted(Struct, eq=False):
     """The entry's size in the file."""
     lsn: int = 0
     """The append position that this entry's commit reaches. Within a proposal, only the last entry advances it."""
+    data: Buffer = b""
+    """The batch or the control entry's payload, until it is written. That sets a batch's offset and leader epoch."""
+    timestamp: int = 0
+    """A batch's max timestamp."""
     producer_id: int = -1
     producer_before: ProducerState | None = None
     transaction: TxnKey | None = None
@@ -45,13 +50,23 @@ class Uncommitted(Struct, eq=False):
     """These two are the `max_timestamp` and `has_untimed` of the partition's index before this entry."""
     roll: Rolled | None = None
     closing: Prepare | Outcomes | None = None
+    flag: int = 0
+    """The kind of a control entry, as in its header."""
     term: int = 0
     """Set for a control entry, once it is written."""
 
     @staticmethod
-    def of_batch(log: PartitionLog, header: BatchHeader, txn_seq: int, lsn: int, now_ms: int) -> Uncommitted:
-        """Apply a batch that already has its offsets to the partition's end offset and producer state."""
-        base_offset, producer_id = header.base_offset, header.producer_id
+    def of_control(
+        flag: int, payload: bytes, lsn: int = 0, closing: Prepare | Outcomes | None = None
+    ) -> Uncommitted:
+        return Uncommitted(None, 0, 0, control_entry_size(payload), lsn, payload, closing=closing, flag=flag)
+
+    @staticmethod
+    def of_batch(
+        log: PartitionLog, header: BatchHeader, batch: Buffer, txn_seq: int, lsn: int, now_ms: int
+    ) -> Uncommitted:
+        """Give a batch the partition's next offsets, and apply it to the producer state."""
+        base_offset, producer_id = log.end_offset, header.producer_id
         log.end_offset = end_offset = base_offset + header.last_offset_delta + 1
         return Uncommitted(
             log,
@@ -59,6 +74,8 @@ class Uncommitted(Struct, eq=False):
             end_offset,
             ENTRY_HEADER_BYTES + header.size_bytes,
             lsn,
+            batch,
+            header.max_timestamp,
             producer_id,
             log.producers.update(header, base_offset, now_ms) if producer_id >= 0 else None,
             (producer_id, header.producer_epoch, txn_seq) if txn_seq else None,
@@ -75,7 +92,7 @@ class Uncommitted(Struct, eq=False):
             return transactions.apply(self.closing, self.term)
         return ()
 
-    def into_index(self, segment: Segment, position: int, term: int, timestamp: int, run_bytes: int) -> None:
+    def into_index(self, segment: Segment, position: int, term: int, run_bytes: int) -> None:
         """Add the entry to the segment's index, just before it is written at `position`."""
         self.segment = segment
         self.position = position
@@ -88,7 +105,7 @@ class Uncommitted(Struct, eq=False):
             index = segment.index_of(log.partition, self.base_offset)
             log.add_index(index)
         self.timestamp_before, self.untimed_before = index.max_timestamp, index.has_untimed
-        if index.add(self.base_offset, self.end_offset, position, self.size, term, timestamp, run_bytes):
+        if index.add(self.base_offset, self.end_offset, position, self.size, term, self.timestamp, run_bytes):
             segment.runs += 1
 
     def roll_back(self) -> None:

@@ -50,7 +50,7 @@ def test_the_only_sealed_segment(size: int) -> None:
 @pytest.mark.parametrize("size", [1, 3])
 def test_the_active_segment_while_its_parent_has_no_footer(size: int) -> None:
     world = world_with_a_record(size)
-    with patch.object(world.partitions(0)[0].log._sealer, "start"):
+    with patch.object(world.partitions(0)[0].log.writer._sealer, "start"):
         assert world.partitions(world.leaders("t")[0])[0].log.roll()
         world.write(0, RECORD)
         world.advance(100)
@@ -67,4 +67,4 @@ def test_the_first_segment_of_a_range_after_a_split(size: int, seals: int) -> No
     for _ in range(seals):
         world.seal()
     world.advance(100)
-    assert_loss_is_found(world, world.partitions(0)[0].log.own_segments[0].path, [RECORD] * 2)
+    assert_loss_is_found(world, world.partitions(0)[0].log.chain.own_segments[0].path, [RECORD] * 2)

@@ -140,9 +140,9 @@ def test_lagging_node_fetches_compacted_segments_and_deleted_keys_stay_deleted()
     check(cluster, writer)
     assert rewritten(cluster, away) > 3, "the replica installed a snapshot instead of replaying entries"
     replica = hosted_at(cluster)[away].replica
-    assert all(one.cleaned_ms is None for one in replica.names.values())
+    assert all(one.cleaned_ms is None for one in replica.chain.names.values())
     cluster.advance(3000)
-    assert all(one.cleaned_ms is not None for one in replica.names.values())
+    assert all(one.cleaned_ms is not None for one in replica.chain.names.values())
     check(cluster, writer)
     cluster.cut_power(away)
     cluster.heal()

@@ -104,7 +104,7 @@ def check(cluster, writers):
 
 
 def rewritten(replica, *, own):
-    return sum(one.generation > 0 and replica.is_ancestor(one) != own for one in replica.segments)
+    return sum(one.generation > 0 and replica.chain.is_ancestor(one) != own for one in replica.segments)
 
 
 def is_known(cluster):
@@ -113,7 +113,7 @@ def is_known(cluster):
         for replica in replicas(cluster, node):
             sealed = [one for one in replica.segments if one.state == "SEALED" and one.runs]
             assert sealed
-            assert all(replica.slot_of(one) in replica.names for one in sealed)
+            assert all(replica.chain.slot_of(one) in replica.chain.names for one in sealed)
 
 
 def restart(cluster):
@@ -145,7 +145,7 @@ def test_inherited_segments_are_compacted_after_a_split():
             assert rewritten(replica, own=False) >= 2
             assert rewritten(replica, own=True)
             for one in replica.segments:
-                if replica.is_ancestor(one) and one.generation:
+                if replica.chain.is_ancestor(one) and one.generation:
                     assert set(one.indexes) <= set(range(replica.first, replica.last + 1))
             (writer,) = [one for one in writers if one.partition == replica.first]
             kept = shown(cluster.members[node].topics.get("t").partitions[replica.first])
@@ -230,7 +230,7 @@ def deleted_while_one_was_away(seed):
     check(cluster, writers)
     (replica,) = replicas(cluster, away)
     assert rewritten(replica, own=True), "the replica installed a snapshot instead of replaying entries"
-    assert any(replica.is_ancestor(one) for one in replica.segments)
+    assert any(replica.chain.is_ancestor(one) for one in replica.segments)
     assert any(len(expected(writer)) < KEYS for writer in writers)
     cluster.advance(8000)
     check(cluster, writers)

@@ -77,7 +77,7 @@ def _watermark_before_flush() -> list[Change]:
     write_out = RangeReplica._write_out
 
     def hasty(self: Any) -> None:
-        logs = list(self._queue)
+        logs = [record.log for record in self._queue.batches]
         write_out(self)
         for log in logs:
             log.high_watermark = log.end_offset
@@ -213,9 +213,9 @@ def _partitions_shown_one_by_one() -> list[Change]:
     """A commit becomes visible at once in one partition of a range, and in the others only with its Outcomes entry."""
     from storage.log.transactions import RangeTransactions
 
-    def only_the_first(self: Any, key: Any) -> list[int]:
-        written = list(self._unresolved[key].writes) if key in self else []
-        return [one for one in written[:1] if self._partitions[one].closed(key)]
+    def only_the_first(self: Any, keys: Any) -> list[int]:
+        firsts = [(key, one) for key in keys if key in self for one in list(self._unresolved[key].writes)[:1]]
+        return [one for key, one in firsts if self._partitions[one].closed(key)]
 
     return [(RangeTransactions, "show_committed", only_the_first)]
 

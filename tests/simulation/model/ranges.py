@@ -173,8 +173,8 @@ class Replica:
             if not isinstance(entry, Batch)
         )
 
-    def show_committed(self, key: TxnKey) -> None:
-        self.transactions.show_committed(key)
+    def show_committed(self, committed: Collection[TxnKey]) -> None:
+        self.transactions.show_committed(committed)
 
     def when_replicated(self, done: Callback) -> None:
         self._leader.when_replicated(done)

@@ -61,9 +61,9 @@ MUTANTS = [
             (
                 ChainWriter,
                 "_flushed",
-                "self._durable_to(index)",
-                "self._durable_to(index)\n"
-                "    for log in self._partitions:\n"
+                "self._on_durable(index)",
+                "self._on_durable(index)\n"
+                "    for log in self.chain.partitions:\n"
                 "        log.high_watermark = log.end_offset",
             ),
         ),
@@ -97,8 +97,8 @@ MUTANTS = [
             (
                 RangeReplica,
                 "_write_received",
-                "self._roll_into(self._write_roll(record, entry, content), content)",
-                "self._write_entries([(record, payload, ROLL_FLAG, 0)], term)",
+                "follow_roll(Uncommitted.of_control(ROLL_FLAG, payload, lsn), content,",
+                "write([Uncommitted.of_control(ROLL_FLAG, payload, lsn)],",
             ),
         ),
         0,
@@ -111,8 +111,8 @@ MUTANTS = [
     Mutant(
         "a producer is acknowledged although its entry was truncated",
         (
-            (RangeReplica, "_end_leadership", "waiting, self._waiting = self._waiting, []", "waiting = []"),
-            (RangeReplica, "_roll_back_from", "self._lost.add(", "max("),
+            (RangeReplica, "_end_leadership", "self._commits.take_up_to(self.appended_lsn)", "()"),
+            (RangeReplica, "_roll_back_from", "self._commits.lost.add(", "max("),
         ),
         15,
     ),
@@ -121,7 +121,7 @@ MUTANTS = [
         (
             (
                 ChainWriter,
-                "_write_entries",
+                "write",
                 "min(segment.durable_end, segment.committed_end)",
                 "segment.durable_end",
             ),
@@ -136,7 +136,7 @@ MUTANTS = [
     ),
     Mutant(
         "a child outlives the truncation of its roll",
-        ((ChainWriter, "_truncate", "self._disk.remove(child.path)", "pass"),),
+        ((ChainWriter, "truncate", "self._disk.remove(child.path)", "pass"),),
         5,
     ),
     Mutant(
@@ -146,15 +146,15 @@ MUTANTS = [
             (
                 ChainWriter,
                 "_flushed",
-                "self._durable_to(index)",
-                "self._durable_to(index)\n    self._seal_next()",
+                "self._on_durable(index)",
+                "self._on_durable(index)\n    self._seal_next()",
             ),
         ),
         3,
     ),
     Mutant(
         "a flush in progress counts for entries written after a truncation",
-        ((ChainWriter, "_truncate", "self._round.cut(segment, cut_at)", "pass"),),
+        ((ChainWriter, "truncate", "self._round.cut(segment, cut_at)", "pass"),),
         30,
         on_a_disk=True,
     ),
@@ -164,8 +164,8 @@ MUTANTS = [
             (
                 ChainWriter,
                 "_write_checkpoint",
-                "self._captured_index <= self._commit_index and ",
-                "",
+                "self._captured_index <= self.chain.commit_index",
+                "True",
             ),
         ),
         0,

@@ -85,7 +85,7 @@ class RetentionWorld(World):
             self.counts["restores"] += 1
             if self.faulty and self.rng.random() < 0.4:
                 self.later(self.rng.random() * 20, self._cut_shortly, node)
-            replica._drop_child = self._counted(replica._drop_child)
+            replica.writer._drop_child = self._counted(replica.writer._drop_child)
             node.deleter = SegmentDeleter(node.disk, node.clock, replica)
             for output in node.device.pending:
                 # Hard states may still be unflushed, but the whole log was durable.
@@ -139,10 +139,10 @@ class RetentionWorld(World):
         while (index := replica.first_index + len(found)) <= replica.last_index:
             found += [
                 Entry(stored.term, stored.index, stored.kind, stored.payload)
-                for stored in replica.entries(index, replica.last_index, 500)
+                for stored in replica.chain.entries(index, replica.last_index, 500)
             ]
         device.base = replica.first_index - 1
-        device.base_term = replica.term_at(device.base)
+        device.base_term = replica.chain.term_at(device.base)
         device.base_membership = dict(RangeGroup(node.name, replica).members_in_log())[device.base]
         device.entries = found
         return found

@@ -200,7 +200,7 @@ class World:
         node.disk.flush_delay_ms = lambda path: node.flush_ms * self.rng.random() * 2
         hard_states = FileHardStates(node.disk, clock, "hard-states")
         replica, _ = self.open(node, clock)
-        replica._drop_child = self._counted(replica._drop_child)
+        replica.writer._drop_child = self._counted(replica.writer._drop_child)
         hard_state = hard_states.found.get(GROUP, HardState(0, None))
         self._recovered(node, replica, hard_state)
         node.host = Host(
@@ -264,7 +264,7 @@ class World:
         while index <= replica.last_index:
             found += [
                 Entry(stored.term, stored.index, stored.kind, stored.payload)
-                for stored in replica.entries(index, replica.last_index, 500)
+                for stored in replica.chain.entries(index, replica.last_index, 500)
             ]
             index = found[-1].index + 1
         states = [list(device.entries)]
@@ -370,7 +370,7 @@ class World:
     def check_against_files(self, node):
         """Check that the replica's in-memory state equals the result of scanning its files."""
         replica = node.replica
-        if replica._queue or replica.state != "OPEN":
+        if replica._queue.batches or replica.state != "OPEN":
             return
         identity = RangeIdentity(FOLDER, TOPIC, 0, PARTITIONS - 1)
         scan = ReplicaRecovery(node.disk, identity, self.log, SegmentCache(), self.scheduler.now_ms())
@@ -442,8 +442,8 @@ class World:
             node.awake
             and node.replica.last_index == last == node.replica.commit_index
             and not node.device.pending
-            and node.replica._sealer.state == "IDLE"
-            and not node.replica._rolled
+            and node.replica.writer._sealer.state == "IDLE"
+            and not node.replica.writer._rolled
             for node in self.nodes.values()
         )
 

@@ -92,7 +92,7 @@ class ResizingWorld(World):
         for node in self.nodes.values():
             entries = node.device.entries = []
             while len(entries) < node.replica.last_index:
-                found = node.replica.entries(len(entries) + 1, node.replica.last_index, 500)
+                found = node.replica.chain.entries(len(entries) + 1, node.replica.last_index, 500)
                 entries += [(one.term, one.index, one.kind, bytes(one.payload)) for one in found]
         super().check_at_rest()
 

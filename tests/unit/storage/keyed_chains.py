@@ -93,7 +93,7 @@ def job_of(
     ]
 
     def state(segment: Segment) -> Compacted:
-        return replica.names.get(replica.slot_of(segment), NEVER_CLEANED)
+        return replica.chain.names.get(replica.chain.slot_of(segment), NEVER_CLEANED)
 
     return Job(
         task="join" if join else "compact",
@@ -104,7 +104,7 @@ def job_of(
                 segment_id=one.segment_id,
                 generation=one.generation,
                 becomes=becomes,
-                is_ancestor=replica.is_ancestor(one),
+                is_ancestor=replica.chain.is_ancestor(one),
                 partitions=frozenset(one.indexes),
                 dirty=frozenset(one.indexes if dirty is None or one.segment_id in dirty else ()),
                 cleaned_ms=state(one).cleaned_ms,
@@ -188,6 +188,6 @@ class KeyedRange:
         self.settle()
 
     def settle(self) -> None:
-        self.replica.when_all_durable(lambda error: None)
+        self.replica.writer.when_all_durable(lambda error: None)
         self.replica.commit_to(self.replica.last_index)
         self.scheduler.advance(500)

@@ -54,7 +54,7 @@ class Chain:
         self.replica.write(None, [Entry(1, index, NORMAL, encode_roll(Roll(child_id, 100 + index)))])
 
     def settle(self) -> None:
-        self.replica.when_all_durable(lambda error: None)
+        self.replica.writer.when_all_durable(lambda error: None)
         self.replica.commit_to(self.replica.last_index)
         self.scheduler.advance(500)
 
@@ -63,7 +63,7 @@ def content(replica: RangeReplica) -> list[Entry]:
     """Return all entries of the replica."""
     found: list[Entry] = []
     while (first := replica.first_index + len(found)) <= replica.last_index:
-        found += replica.entries(first, replica.last_index, 300)
+        found += replica.chain.entries(first, replica.last_index, 300)
     return found
 
 

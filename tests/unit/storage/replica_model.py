@@ -198,7 +198,7 @@ class ReplicaWorld:
                 self.sure = min(self.sure, same)
 
         replica = self.replica
-        replica.when_all_durable(lambda error: durable(error) if replica is self.replica else None)
+        replica.writer.when_all_durable(lambda error: durable(error) if replica is self.replica else None)
 
     _forgotten = 0
 
@@ -251,7 +251,7 @@ class ReplicaWorld:
         ends, epochs, producers = self.model.read()
         assert replica.last_index == len(self.model.entries)
         for index, entry in enumerate(self.model.entries, 1):
-            assert replica.term_at(index) == entry.term
+            assert replica.chain.term_at(index) == entry.term
         committed, _, _ = Model(self.model.entries[: self.commit]).read()
         for partition in range(PARTITIONS):
             log = replica.partition(partition)
@@ -288,5 +288,5 @@ def is_roll(entry: Entry) -> bool:
 def read_all(replica: RangeReplica) -> list[Entry]:
     found: list[Entry] = []
     while len(found) < replica.last_index:
-        found += replica.entries(len(found) + 1, replica.last_index, 300)
+        found += replica.chain.entries(len(found) + 1, replica.last_index, 300)
     return found

@@ -160,7 +160,7 @@ class TransactionWorld:
             payload = encode_roll(event) if isinstance(event, Roll) else encode_transaction_entry(event)
         one.events.append((self.term, event))
         one.replica.write(None, [Entry(self.term, len(one.events), NORMAL, payload)])
-        one.replica.when_all_durable(lambda error: None)
+        one.replica.writer.when_all_durable(lambda error: None)
 
     def commit_some(self, one: Range) -> None:
         one.commit = self.rng.randint(one.commit, len(one.events))
@@ -205,7 +205,9 @@ class TransactionWorld:
 
     def compact(self, one: Range) -> None:
         self._settle(one)
-        sealed = [segment.segment_id for segment in one.replica.own_segments if segment.state == "SEALED"]
+        sealed = [
+            segment.segment_id for segment in one.replica.chain.own_segments if segment.state == "SEALED"
+        ]
         chain = KeyedRange(self.disk, self.scheduler, one.replica)
         if len(sealed) > 1 and self.rng.random() < 0.5:
             compact(chain, join=sealed[-self.rng.randint(2, 3) :])
@@ -228,7 +230,7 @@ class TransactionWorld:
         replica = one.replica
         staging = SnapshotStaging(self.disk, replica.directory, TOPIC, replica.first, replica.last)
         if self.disk.exists(f"{replica.directory}/{ANCESTORS_NAME}"):
-            staging.listed(replica.ancestry.packed())
+            staging.listed(replica.chain.ancestry.packed())
         copy_sealed(replica, staging, self.disk)
         told: list[Any] = []
         staging.name(told.append)

@@ -227,7 +227,8 @@ def counted(cluster):
             written = [one for one in replica.segments if one.generation > 0]
             counts.rewritten += len(written)
             counts.before += sum(
-                replica.is_ancestor(one) and replica.slot_of(one)[1] != one.generation for one in written
+                replica.chain.is_ancestor(one) and replica.chain.slot_of(one)[1] != one.generation
+                for one in written
             )
             counts.joined += sum(len(one.header.ids) > 1 for one in written)
             counts.in_parts += len(replica.segments) - len({one.segment_id for one in replica.segments})

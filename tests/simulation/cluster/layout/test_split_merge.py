@@ -205,7 +205,7 @@ def test_node_that_joins_later_receives_inherited_segments():
         member = cluster.members[node]
         replicas = [one.replica for one in topic_replicas(member).values()]
         assert replicas
-        assert all(replica.ancestry.segments for replica in replicas)
+        assert all(replica.chain.ancestry.segments for replica in replicas)
     for node in tuple(cluster.members):
         cluster.cut_power(node)
     cluster.heal()

@@ -38,7 +38,7 @@ def serves_compacted_segments_to_raft() -> Iterator[None]:
     """Raft reads its entries from segments that compaction has rewritten."""
 
     def all_of_them(chain: RangeChain) -> None:
-        chain._numbered[:] = chain._segments
+        chain._numbered[:] = chain.segments
 
     with mock.patch.object(*fault_point("replica.segments-in-raft-log"), all_of_them):
         yield

@@ -22,7 +22,7 @@ def parent_accepts_writes_after_its_end():
     append = RangeReplica.append
 
     def mutant(self, *arguments, **more):
-        with patch.object(self, "_retired_at", 0):
+        with patch.object(self.chain, "retired_at", 0):
             return append(self, *arguments, **more)
 
     with (
@@ -36,9 +36,13 @@ def begins_from_parents_that_have_not_ended():
     """A node creates a child replica from parents that it has not received completely."""
 
     def mutant(self):
-        ends = {log.partition: log.high_watermark for log in self._partitions if log.high_watermark}
-        sealed = [one for one in self._segments if one.state == "SEALED"]
-        return Parent((self.first, self.last), sealed, self.ancestry, ends, self.names) if sealed else None
+        ends = {log.partition: log.high_watermark for log in self.partitions if log.high_watermark}
+        sealed = [one for one in self.segments if one.state == "SEALED"]
+        return (
+            Parent((self.identity.first, self.identity.last), sealed, self.ancestry, ends, self.names)
+            if sealed
+            else None
+        )
 
     return patch.object(RangeChain, "as_parent", mutant)
 

@@ -27,6 +27,10 @@ class Replica:
     written: dict[int, int] = field(default_factory=dict)
 
     @property
+    def writer(self):
+        return self
+
+    @property
     def active(self):
         return SimpleNamespace(
             state="WRITABLE",
@@ -57,7 +61,7 @@ class Pair:
     def turn(self):
         """Advance by one interval, send a report, and return the Raft groups that it lists."""
         self.now_ms += INTERVAL_MS
-        lsns = {group: replica.written_bytes for group, replica in self.led.items()}
+        lsns = {group: replica.writer.written_bytes for group, replica in self.led.items()}
         changed = sorted({group for group, _ in lsns.items() ^ self._lsns.items()})
         self._lsns = lsns
         self.node.measure({group: self.led.get(group) for group in changed}, self.now_ms)

@@ -96,8 +96,8 @@ def test_old_values_are_removed_from_ancestor_segments() -> None:
     again = reopened(chain.disk, child)
     assert shape(again) == before
     assert records(again)[0] == left
-    assert again.names == child.replica.names
-    assert again.ancestry == child.replica.ancestry
+    assert again.chain.names == child.replica.chain.names
+    assert again.chain.ancestry == child.replica.chain.ancestry
 
 
 def test_deleted_value_is_removed_before_its_tombstone() -> None:
@@ -154,7 +154,7 @@ def test_retention_deletes_compacted_ancestor_segments() -> None:
     child.put(0, b"k0", b"newer")
     child.roll()
     compact(child, dirty=[FIRST_OF_CHILD + 1])
-    assert {slot[0] for slot in child.replica.names} == {3, 4, FIRST_OF_CHILD, FIRST_OF_CHILD + 1}
+    assert {slot[0] for slot in child.replica.chain.names} == {3, 4, FIRST_OF_CHILD, FIRST_OF_CHILD + 1}
     before = shape(child.replica)
     child.replica.close()
     assert is_well(child.disk, "c0")
@@ -212,7 +212,7 @@ def test_ranges_merge_whichever_compacted_their_shared_segments(compacted: tuple
     for number in (0, 1):
         part = made(chain.disk, chain.scheduler, [again], f"d{number}", number, number, 20_000 + number)
         assert records(part)[number] == left[number]
-        assert [one for one in part.names.values() if one.cleaned_ms is None] == []
+        assert [one for one in part.chain.names.values() if one.cleaned_ms is None] == []
         part.close()
         assert is_well(chain.disk, f"d{number}")
 
@@ -222,14 +222,14 @@ def test_children_inherit_the_compaction_state_of_segments() -> None:
     for compacted in ((0, 1), (0,), ()):
         merged = merged_of(ended_children(is_compacted=lambda number, known=compacted: number in known))
         replica = merged.replica
-        assert all(one.cleaned_ms is not None for one in replica.names.values())
+        assert all(one.cleaned_ms is not None for one in replica.chain.names.values())
         shared = 0
         for segment in replica.segments[:-1]:
-            spans = {first for first, _ in replica.spans_of(segment)}
+            spans = {first for first, _ in replica.chain.spans_of(segment)}
             shared += len(spans) > 1
             # otherwise it was sealed at retirement
-            was_sealed = segment.segment_id not in replica.ancestry.lasts
-            is_known = replica.slot_of(segment) in replica.names
+            was_sealed = segment.segment_id not in replica.chain.ancestry.lasts
+            is_known = replica.chain.slot_of(segment) in replica.chain.names
             assert is_known == (spans <= set(compacted) and was_sealed)
         assert shared, "something has two spans"
 
@@ -237,7 +237,7 @@ def test_children_inherit_the_compaction_state_of_segments() -> None:
 @pytest.mark.parametrize("keep", ["none", "all", "random"])
 def test_a_power_cut_while_compacted_ranges_merge_leaves_none_or_a_whole_one(keep: str) -> None:
     whole = merged_of(ended_children())
-    wanted, names = shape(whole.replica), whole.replica.names
+    wanted, names = shape(whole.replica), whole.replica.chain.names
     seen = {"none": 0, "whole": 0}
     at = 0
     while True:
@@ -256,7 +256,7 @@ def test_a_power_cut_while_compacted_ranges_merge_leaves_none_or_a_whole_one(kee
             assert not any(finding.damaged for finding in check_directory(disk, "m"))
             replica = reopened(disk, whole)
             assert shape(replica) == wanted
-            assert replica.names == names
+            assert replica.chain.names == names
         else:
             seen["none"] += 1
     assert seen["none"] > 10, seen
@@ -272,7 +272,7 @@ def aside_of(disk: SimDisk) -> SnapshotStaging:
 
 def copied(source: KeyedRange, disk: SimDisk) -> SnapshotStaging:
     aside = aside_of(disk)
-    aside.listed(source.replica.ancestry.packed())
+    aside.listed(source.replica.chain.ancestry.packed())
     copy_sealed(source.replica, aside, disk)
     return aside
 
@@ -341,21 +341,21 @@ def test_snapshot_install_with_ancestors_recovers_from_a_crash(keep: str) -> Non
 def test_snapshot_from_the_log_start_without_its_ancestors_is_refused() -> None:
     source, target = forgetful(), child_of(retired(), 0)
     aside = aside_of(target.disk)
-    segment = source.replica.own_segments[0]
+    segment = source.replica.chain.own_segments[0]
     name = (segment.segment_id, segment.generation)
     file = aside.create(name)
     file.pwritev([segment.file().pread(segment.file_size, 0)], 0)
     file.close()
     with pytest.raises(CorruptLog, match="lacks the range's ancestors"):
         list(aside.check(name))
-    aside.listed(source.replica.ancestry.packed())
+    aside.listed(source.replica.chain.ancestry.packed())
     list(aside.check(name))
 
 
 def test_incomplete_copy_of_the_ancestors_is_refused() -> None:
     source, target = forgetful(), child_of(retired(), 0)
     aside = aside_of(target.disk)
-    aside.listed(source.replica.ancestry.packed())
+    aside.listed(source.replica.chain.ancestry.packed())
     segment = source.replica.segments[0]
     data = segment.file().pread(segment.file_size, 0)
     name = (segment.segment_id, segment.generation)
@@ -395,7 +395,7 @@ def test_joined_segment_replaces_its_parts() -> None:
     assert [one.segment_id for one in replica.segments] == [3, 4, 5]
     assert list(replica.segments[0].header.ids) == [1, 2, 3]
     assert replica.first_index == first_index
-    assert set(replica.names) == {(3, 0), (4, 0)}
+    assert set(replica.chain.names) == {(3, 0), (4, 0)}
     assert files(chain.disk, FOLDER) == [
         segment_name(one.segment_id, one.generation) for one in replica.segments
     ]
@@ -462,7 +462,7 @@ def test_snapshot_install_keeps_joined_segments() -> None:
     replica = opened(target.disk, FOLDER, 0, 1, scheduler)
     assert list(replica.segments[0].header.ids) == [1, 2, 3]
     theirs = source.replica
-    replica.write(None, theirs.entries(replica.last_index + 1, theirs.last_index, 10_000))
+    replica.write(None, theirs.chain.entries(replica.last_index + 1, theirs.last_index, 10_000))
     replica.commit_to(theirs.commit_index)
     assert records(replica) == records(theirs)
 
@@ -490,7 +490,7 @@ def test_ancestor_segments_are_joined_too() -> None:
     assert seen == {3, 6}
     assert whole_shape(child.replica) == before
     assert list(child.replica.segments[0].header.ids) == [1, 2, 3, 4]
-    assert child.replica.slot_of(child.replica.segments[0]) == (4, 0)
+    assert child.replica.chain.slot_of(child.replica.segments[0]) == (4, 0)
     child.disk.stop_after(10_000)
     child.roll(retires=True)
     again = made(child.disk, child.scheduler, [child.replica], "g", 0, 0, 40_000)

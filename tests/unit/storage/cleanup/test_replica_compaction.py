@@ -32,7 +32,7 @@ def shape(replica: Any) -> Any:
     return (
         replica.last_index,
         replica.commit_index,
-        replica.last_term,
+        replica.chain.last_term,
         [segment.segment_id for segment in replica.segments],
         [
             (
@@ -65,9 +65,9 @@ def test_the_last_value_of_each_key_stays_and_nothing_else_changes() -> None:
     chain = KeyedChain(terms=True)
     replica = chain.replica
     before = shape(replica)
-    members = replica.members_known()[-1][1]
+    members = replica.chain.members_known()[-1][1]
     count = sum(map(len, records(replica).values()))
-    terms = {index: replica.term_at(index) for index in range(3 * PER_SEGMENT, replica.last_index + 1)}
+    terms = {index: replica.chain.term_at(index) for index in range(3 * PER_SEGMENT, replica.last_index + 1)}
     compact(chain)
     assert shape(replica) == before
     left = records(replica)
@@ -83,20 +83,20 @@ def test_the_last_value_of_each_key_stays_and_nothing_else_changes() -> None:
     ], "the third segment is unchanged, and the replaced files are deleted"
     # Followers can be sent appends only from after the compacted segments.
     assert replica.first_index == 2 * PER_SEGMENT + 1
-    assert replica.term_at(2 * PER_SEGMENT) is not None
-    assert replica.term_at(2 * PER_SEGMENT - 1) is None
-    assert {index: replica.term_at(index) for index in terms} == terms
-    assert replica.members_known() == [(2 * PER_SEGMENT, members)]
+    assert replica.chain.term_at(2 * PER_SEGMENT) is not None
+    assert replica.chain.term_at(2 * PER_SEGMENT - 1) is None
+    assert {index: replica.chain.term_at(index) for index in terms} == terms
+    assert replica.chain.members_known() == [(2 * PER_SEGMENT, members)]
     replica.close()
     assert {finding.status for finding in check_directory(chain.disk, FOLDER)} == {"ok"}
     again = reopened(chain.disk)
     assert shape(again) == before
     assert records(again) == left
     assert again.first_index == 2 * PER_SEGMENT + 1
-    assert {index: again.term_at(index) for index in terms} == terms
-    assert again.term_at(2 * PER_SEGMENT) == replica.term_at(2 * PER_SEGMENT)
-    assert again.names == replica.names
-    assert {one.cleaned_ms for one in again.names.values()} != {None}
+    assert {index: again.chain.term_at(index) for index in terms} == terms
+    assert again.chain.term_at(2 * PER_SEGMENT) == replica.chain.term_at(2 * PER_SEGMENT)
+    assert again.chain.names == replica.chain.names
+    assert {one.cleaned_ms for one in again.chain.names.values()} != {None}
 
 
 def test_compacted_replica_still_works_as_a_raft_log() -> None:
@@ -115,7 +115,7 @@ def test_compacted_replica_still_works_as_a_raft_log() -> None:
     assert chain.replica.first_index == chain.replica.last_index + 1, (
         "only the active segment remains in the Raft log"
     )
-    assert chain.replica.last_term == 1
+    assert chain.replica.chain.last_term == 1
     before = shape(chain.replica)
     chain.replica.close()
     assert shape(reopened(chain.disk)) == before
@@ -209,15 +209,15 @@ def test_tombstones_stay_until_they_expire() -> None:
     outcome = compact(chain)
     assert [one.tombstones for one in outcome.segments] == [False, False, True]
     assert last_values(chain.replica)[0, b"k0"][1] is None
-    assert chain.replica.names[3, 0].tombstones
-    cleaned = chain.replica.names[3, 0].cleaned_ms
+    assert chain.replica.chain.names[3, 0].tombstones
+    cleaned = chain.replica.chain.names[3, 0].cleaned_ms
     chain.fill(1)
     chain.settle()
     chain.scheduler.advance(10_000)
     compact(chain, dirty=[], over=[3])
     assert (0, b"k0") not in last_values(chain.replica)
-    assert not chain.replica.names[3, 0].tombstones
-    assert chain.replica.names[3, 0].cleaned_ms == cleaned, "counted from the first time"
+    assert not chain.replica.chain.names[3, 0].tombstones
+    assert chain.replica.chain.names[3, 0].cleaned_ms == cleaned, "counted from the first time"
 
 
 def test_closing_during_adoption_tells_the_caller() -> None:
@@ -317,7 +317,7 @@ def test_snapshot_install_keeps_compacted_segments() -> None:
     theirs = source.replica
     assert replica.last_index == 4 * PER_SEGMENT
     assert replica.first_index == theirs.first_index
-    replica.write(None, theirs.entries(replica.last_index + 1, theirs.last_index, 10_000))
+    replica.write(None, theirs.chain.entries(replica.last_index + 1, theirs.last_index, 10_000))
     replica.commit_to(theirs.commit_index)
     assert shape(replica)[:4] == shape(theirs)[:4]
     assert records(replica) == records(theirs)
@@ -326,7 +326,7 @@ def test_snapshot_install_keeps_compacted_segments() -> None:
         assert (mine.end_offset, mine.epochs) == (other.end_offset, other.epochs)
         assert states(mine.producers) == states(other.producers)
     # The receiver does not know when the segments were compacted, so it treats them all as dirty.
-    assert {one.cleaned_ms for one in replica.names.values()} == {None}
+    assert {one.cleaned_ms for one in replica.chain.names.values()} == {None}
     replica.close()
     assert {finding.status for finding in check_directory(target.disk, FOLDER)} == {"ok"}
 

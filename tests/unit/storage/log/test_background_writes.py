@@ -27,7 +27,7 @@ def test_roll_does_not_leave_a_failed_write_behind(retires: bool) -> None:
     owner.log.when_written(results.append)
     owner.scheduler.run_ready()
     assert results == [owner.log.failure] != [None]
-    assert owner.log.as_parent() is None
+    assert owner.log.chain.as_parent() is None
     assert not owner.log.active.entries
 
 

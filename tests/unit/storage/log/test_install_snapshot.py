@@ -86,7 +86,7 @@ def test_installed_chain_equals_the_sealed_segments_of_the_source(source: Chain)
         assert mine.log_start_offset == other.indexes[0].start_offset
         assert mine.high_watermark == mine.end_offset == theirs.segments[1].end_offsets()[mine.partition]
     # The replica accepts the following entries.
-    rest = theirs.entries(last + 1, theirs.last_index, 10_000)
+    rest = theirs.chain.entries(last + 1, theirs.last_index, 10_000)
     replica.write(None, rest)
     replica.commit_to(theirs.last_index)
     assert content(replica) == content(theirs)
@@ -297,8 +297,8 @@ def test_whole_segments_below_the_log_starts_are_deleted() -> None:
     replica.partition(1).advance_log_start(ends[1])
     assert deleter.drop() == [2]
     assert replica.first_index == 2 * PER_SEGMENT + 1
-    assert replica.term_at(2 * PER_SEGMENT) == 1
-    assert replica.term_at(2 * PER_SEGMENT - 1) is None
+    assert replica.chain.term_at(2 * PER_SEGMENT) == 1
+    assert replica.chain.term_at(2 * PER_SEGMENT - 1) is None
     assert content(replica) == before[2 * PER_SEGMENT :]
     chain.scheduler.advance(50)
     assert not chain.disk.exists(f"{FOLDER}/{segment_name(1)}")
@@ -376,4 +376,4 @@ def test_replica_with_deleted_segments_can_lead_and_be_truncated() -> None:
     end = replica.partition(0).end_offset
     replica.write(kept + 2, [dataclasses.replace(noop(replica, 3), index=kept + 2)])
     assert replica.partition(0).end_offset == end - 1
-    assert replica.term_at(kept + 2) == 3
+    assert replica.chain.term_at(kept + 2) == 3

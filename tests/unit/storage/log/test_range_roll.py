@@ -246,12 +246,12 @@ def test_close_at_any_point_of_a_roll(turns: int) -> None:
         owner.scheduler.run_iteration()
     owner.append(1, b"last")
     owner.scheduler.run_iteration()
-    state = owner.log._sealer.state
+    state = owner.log.writer._sealer.state
     owner.log.close()
     assert not owner.disk.open_files
     ends = owner.log.end_offsets()
     owner.scheduler.run_until_idle()
-    assert owner.log._sealer.state == "STOPPED", state
+    assert owner.log.writer._sealer.state == "STOPPED", state
     owner.power_cut(turns, keep="none")
     owner.recover()
     assert owner.log.end_offsets() == ends

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from storage.log.replicated.lost_positions import LostPositions
+from storage.log.replicated.commit_waiters import LostPositions
 from storage.log.replicated.replica import RangeReplica
 from storage.log.sealed import SealedSegment
 from storage.recovery.check import check_directory
@@ -178,7 +178,7 @@ def test_entries_are_read_by_index_across_rolls() -> None:
     )
     fill(rig, [3, 3])
     replica = rig.replica
-    assert [replica.term_at(index) for index in range(10)] == [0, 1, 1, 1, 2, 2, 2, 3, 3, None]
+    assert [replica.chain.term_at(index) for index in range(10)] == [0, 1, 1, 1, 2, 2, 2, 3, 3, None]
     assert [segment.segment_id for segment in replica.segments] == [1, 2]
     header = replica.active.header
     assert (header.numbered, header.created_ms, header.term, header.parents) == (
@@ -189,12 +189,14 @@ def test_entries_are_read_by_index_across_rolls() -> None:
         (1, 1, NOOP), (1, 2, NORMAL), (1, 3, NORMAL), (2, 4, NORMAL), (2, 5, MEMBERSHIP), (2, 6, NORMAL),
         (3, 7, NORMAL), (3, 8, NORMAL),
     ]  # fmt: skip
-    assert len(replica.entries(2, 8, 1)) == 1, "one in any case"
-    assert [entry.index for entry in replica.entries(5, 8, 1 << 20)] == [5, 6], "no further than the segment"
-    assert replica.members_known() == [(0, b"first"), (5, b"others")]
+    assert len(replica.chain.entries(2, 8, 1)) == 1, "one in any case"
+    assert [entry.index for entry in replica.chain.entries(5, 8, 1 << 20)] == [5, 6], (
+        "no further than the segment"
+    )
+    assert replica.chain.members_known() == [(0, b"first"), (5, b"others")]
     again = rig.reopen()
     assert read_all(again) == found
-    assert again.members_known() == [(0, b"first"), (5, b"others")]
+    assert again.chain.members_known() == [(0, b"first"), (5, b"others")]
 
 
 def test_control_entries_take_no_offsets() -> None:
@@ -221,7 +223,7 @@ def test_high_watermark_advances_on_commit_not_on_flush() -> None:
     rig = Rig(on_progress=lambda partitions: moved.append(list(partitions)))
     done: list[Any] = []
     fill(rig, [1, 1])
-    rig.replica.when_all_durable(done.append)
+    rig.replica.writer.when_all_durable(done.append)
     rig.scheduler.advance(10)
     assert done == [None]
     assert rig.replica.partition(0).high_watermark == 0
@@ -233,7 +235,7 @@ def test_high_watermark_advances_on_commit_not_on_flush() -> None:
 def test_truncation_is_durable_before_new_entries_are_written() -> None:
     rig = Rig()
     fill(rig, [1, 1, 3, 3])
-    rig.replica.when_all_durable(lambda error: None)
+    rig.replica.writer.when_all_durable(lambda error: None)
     rig.scheduler.advance(10)
     path = rig.replica.active.path
     end = rig.replica.active.end
@@ -271,7 +273,7 @@ def test_a_roll_is_named_and_its_parent_sealed_only_when_it_is_committed() -> No
     fill(rig, [1, 1])
     rig.replica.write(None, [Entry(1, 3, NORMAL, encode_roll(Roll(2, 0)))])
     fill(rig, [1])
-    rig.replica.when_all_durable(lambda error: None)
+    rig.replica.writer.when_all_durable(lambda error: None)
     rig.scheduler.advance(50)
     assert not named
     assert rig.replica.segments[0].state == "FULL"
@@ -318,8 +320,8 @@ def test_missing_child_is_refused_once_its_parent_has_an_end_mark() -> None:
     rig = Rig()
     rig.replica.write(None, [Entry(1, 1, NORMAL, encode_roll(Roll(2, 1))), batch_entry(1, 2, 0, 0)])
     rig.replica.commit_to(2)
-    rig.replica.when_all_durable(lambda _: None)
-    rig.scheduler.run_until(lambda: rig.replica._sealer.state == "WRITING")
+    rig.replica.writer.when_all_durable(lambda _: None)
+    rig.scheduler.run_until(lambda: rig.replica.writer._sealer.state == "WRITING")
     disk = rig.disk.crash(0, keep="none")
     disk.remove(rig.replica.active.path)
     assert any("was durable" in finding.detail for finding in check_directory(disk, FOLDER))
@@ -346,7 +348,7 @@ def test_checkpoint_covers_only_committed_entries() -> None:
     for number in range(12):
         fill(rig, [1], partition=number % 2)
     name = f"{FOLDER}/{1:020d}.ckpt"
-    rig.replica.when_all_durable(lambda error: None)
+    rig.replica.writer.when_all_durable(lambda error: None)
     rig.scheduler.advance(20)
     assert not rig.disk.exists(name)
     rig.replica.commit_to(12)
@@ -373,7 +375,7 @@ def test_appends_of_one_iteration_are_proposed_together_and_acknowledged_on_comm
     rig.replica.when_written(written.append)
     assert not written
     rig.scheduler.run_ready()
-    assert rig.taken == [entry.payload for entry in rig.replica.entries(2, 4, 1 << 20)]
+    assert rig.taken == [entry.payload for entry in rig.replica.chain.entries(2, 4, 1 << 20)]
     assert written == [None]
     rig.scheduler.advance(20)
     assert not rig.told, "durable is not committed"
@@ -521,7 +523,7 @@ def test_a_leader_rolls_a_full_segment_and_reports_the_active_one() -> None:
     rig.scheduler.run_ready()
     assert [segment.segment_id for segment in rig.replica.segments] == [1, 9]
     assert rig.replica.active.end > 4096, "what was appended behind the roll is in the child"
-    assert rig.replica._rolled[0].ends[0] == rig.replica.partition(0).end_offset - 1
+    assert rig.replica.writer._rolled[0].ends[0] == rig.replica.partition(0).end_offset - 1
 
 
 def test_rejected_roll_leaves_no_file() -> None:
@@ -554,7 +556,7 @@ def test_full_disk_refuses_a_leaders_append_and_fails_a_follower() -> None:
     rig.disk.fail("allocate", error=28, times=1)
     while (
         rig.append(0)
-        and rig.replica.active.end + rig.replica._queued_bytes + 130 <= rig.replica.active.allocated
+        and rig.replica.active.end + rig.replica._queue.size_bytes + 130 <= rig.replica.active.allocated
     ):
         pass
     with pytest.raises(KafkaError, match="cannot grow"):

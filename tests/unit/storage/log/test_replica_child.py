@@ -68,7 +68,7 @@ def made(
     segment_id: int = FIRST_OF_CHILD,
 ) -> RangeReplica:
     told: list[Any] = []
-    found = [parent.as_parent() for parent in parents]
+    found = [parent.chain.as_parent() for parent in parents]
     assert None not in found
     new = NewRange(folder, TOPIC, first, last, segment_id, 7, b"first")
     make_child(disk, new, [parent for parent in found if parent is not None], SMALL, told.append)
@@ -108,15 +108,15 @@ def check_append_continues(replica: RangeReplica, partition: int, term: int = 3)
 def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     chain = Chain(2)
     replica = chain.replica
-    assert replica.as_parent() is None
+    assert replica.chain.as_parent() is None
     retire(chain)
     assert replica.is_retiring
     assert not replica.is_retired
-    assert replica.as_parent() is None
+    assert replica.chain.as_parent() is None
     chain.settle()
     assert replica.is_retired
-    assert replica.term_at(replica._retired_at) == 2
-    parent = replica.as_parent()
+    assert replica.chain.term_at(replica.chain.retired_at) == 2
+    parent = replica.chain.as_parent()
     assert parent is not None
     assert [one.segment_id for one in parent.segments] == [1, 2, 3]
     replica.begin_leading(5, SoleVoter())
@@ -126,7 +126,7 @@ def test_a_range_that_is_retired_takes_no_data_and_rolls_no_more() -> None:
     replica.close()
     again = opened(chain.disk, FOLDER, 0, PARTITIONS - 1)
     assert again.is_retiring
-    assert again.term_at(again._retired_at) == 2
+    assert again.chain.term_at(again.chain.retired_at) == 2
     again.commit_to(again.last_index)
     assert again.is_retired
 
@@ -138,7 +138,7 @@ def test_truncation_undoes_a_retirement() -> None:
     chain.replica.write(index, [Entry(3, index, NOOP, b"")])
     assert not chain.replica.is_retiring
     chain.settle()
-    assert chain.replica.as_parent() is None
+    assert chain.replica.chain.as_parent() is None
     chain.replica.close()
     assert not opened(chain.disk, FOLDER, 0, PARTITIONS - 1).is_retiring
 
@@ -151,7 +151,7 @@ def test_children_inherit_their_parents_records_and_continue_from_there() -> Non
         child = made(chain.disk, chain.scheduler, [parent], f"c{partition}", partition, partition)
         assert shape(child, partition) == wanted[partition]
         assert (child.first_index, child.last_index, child.commit_index) == (1, 0, 0)
-        assert child.members_known() == [(0, b"first")]
+        assert child.chain.members_known() == [(0, b"first")]
         check_append_continues(child, partition)
         child.close()
         again = opened(chain.disk, f"c{partition}", partition, partition, chain.scheduler)
@@ -184,7 +184,7 @@ def test_merge_after_a_split_keeps_shared_segments_once() -> None:
         assert states(merged.partition(n).producers) == states(children[n].partition(n).producers)
     ids = [one.segment_id for one in merged.segments]
     assert len(ids) == len(set(ids))
-    assert merged.ancestry.lasts == (1000, 2000)
+    assert merged.chain.ancestry.lasts == (1000, 2000)
 
 
 def test_child_inherits_only_the_partitions_of_each_parent() -> None:
@@ -247,7 +247,7 @@ def test_a_power_cut_during_child_creation_leaves_none_or_a_complete_one(keep: s
 def test_recovery_detects_missing_and_damaged_ancestors() -> None:
     chain = retired()
     child = made(chain.disk, chain.scheduler, [chain.replica], CHILD, 0, 0)
-    names = [one.name for one in child.ancestry.segments]
+    names = [one.name for one in child.chain.ancestry.segments]
     assert len(names) == 4
     child.close()
     chain.disk.remove(f"{CHILD}/{names[1]}")
@@ -264,7 +264,7 @@ def test_ancestor_list_that_does_not_match_the_files_is_refused() -> None:
     chain = retired()
     child = made(chain.disk, chain.scheduler, [chain.replica], CHILD, 0, 0)
     child.close()
-    wrong = ancestry.Ancestry(child.ancestry.segments, {0: 4}, child.ancestry.lasts)
+    wrong = ancestry.Ancestry(child.chain.ancestry.segments, {0: 4}, child.chain.ancestry.lasts)
     chain.disk.replace(f"{CHILD}/{ANCESTORS_NAME}", wrong.packed())
     with pytest.raises(CorruptLog, match="ends at offset"):
         opened(chain.disk, CHILD, 0, 0)

@@ -12,7 +12,7 @@ import pytest
 
 from storage.log.checkpoint import Transactions
 from storage.log.partition_transactions import PartitionTransactions
-from storage.log.replicated.closing import MAX_KEYS_PER_ENTRY
+from storage.log.replicated.append_queue import MAX_KEYS_PER_ENTRY
 from storage.log.replicated.replica import RangeReplica
 from storage.log.transactions import RangeTransactions
 from storage.segment.numbering import NOOP, NORMAL, Entry
@@ -74,7 +74,7 @@ def test_commit_that_is_shown_early_keeps_its_vote_and_is_hidden_again_by_a_rest
     transactions, partition = new()
     transactions.add_batch(A, 0, 4, 5)
     transactions.apply(Prepare(((0, 1, 0),), [A]), 1)
-    assert (transactions.show_committed(A), transactions.show_committed(A)) == ([0], [])
+    assert (transactions.show_committed([A]), transactions.show_committed([A])) == ([0], [])
     assert (partition.first_open_offset, transactions.vote(A, 0, 1, 1)) == (None, 0)
     restored, partition = new()
     restored.restore([transactions.snapshot()])
@@ -209,7 +209,7 @@ FAULTS: dict[str, tuple[FaultPoint, Callable[..., Any]]] = {
     ),
     "a checkpoint omits uncommitted entries": (
         fault_point("replica.transactions-at-end"),
-        lambda _, self: Transactions(self.active.aborted, self.transactions.snapshot()),
+        lambda _, self: Transactions(self.chain.active.aborted, self.transactions.snapshot()),
     ),
     "a start loads no aborted ranges": (fault_point("recovery.load-aborted"), lambda *_: None),
     "compaction drops the transactions": (fault_point("compaction.keep-transactions"), lambda *_: None),

@@ -99,7 +99,7 @@ def test_torn_tail_and_hole_in_an_active_segment() -> None:
 def test_unfinished_footer() -> None:
     owner = quick_owner()
     fill(owner)
-    owner.scheduler.run_until(lambda: owner.log._sealer.state == "WRITING")
+    owner.scheduler.run_until(lambda: owner.log.writer._sealer.state == "WRITING")
     findings = check(owner)
     assert [finding.status for finding in findings] == ["unfinished footer", "ok"]
 

@@ -253,11 +253,11 @@ def unfinished_footer(owner: Owner) -> None:
     """Cut the power when the footer's body is written but its trailer is not."""
     drained_roll(owner)
     parent = f"{DIRECTORY}/{segment_name(1)}"
-    owner.scheduler.run_until(lambda: owner.log._sealer.state == "WRITING")
+    owner.scheduler.run_until(lambda: owner.log.writer._sealer.state == "WRITING")
     owner.disk.flush_delay_ms = lambda path: 1e6 if path == parent else 0.0
     for number in range(4):
         append_durably(owner, number)
-    assert owner.log._sealer.state == "SEALING"
+    assert owner.log.writer._sealer.state == "SEALING"
     owner._end_of_life(owner.disk.crash(0, keep="all"))
 
 

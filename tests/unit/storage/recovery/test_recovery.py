@@ -437,7 +437,7 @@ def test_checkpoint_excludes_queued_batches() -> None:
     owner.log.write(None, [Entry(owner.term, owner.log.last_index + 1, MEMBERSHIP, b"others")])
     owner.log.stop_leading()
     owner.log.commit_to(owner.log.last_index)
-    owner.log.when_all_durable(lambda error: None)
+    owner.log.writer.when_all_durable(lambda error: None)
     owner.scheduler.run_until_idle()
     owner.power_cut(0, keep="none")
     owner.recover()
@@ -557,9 +557,9 @@ def test_recovered_producers_count_as_active_now() -> None:
     owner.power_cut(0, keep="none")
     owner.scheduler.advance(5000)
     owner.recover()
-    assert owner.log.expire_producers() == 0
+    assert owner.log.writer.expire_producers() == 0
     owner.scheduler.advance(1001)
-    assert owner.log.expire_producers() == 3
+    assert owner.log.writer.expire_producers() == 3
 
 
 def test_failed_recovery_closes_its_files() -> None:

@@ -145,4 +145,4 @@ def test_a_replicas_entries_are_guarded_as_well() -> None:
         with flipped(disk, segment.path, entries[1].position + ENTRY_HEADER_BYTES, bit):
             assert is_damaged(lambda: values(replica, 0)), bit
             with pytest.raises(CorruptLog, match="entry 2 is damaged"):
-                replica.entries(2, 2, 1000)
+                replica.chain.entries(2, 2, 1000)

@@ -97,7 +97,7 @@ def compact(world: SimNode, ms: int = 3_000) -> None:
 def layout(world: SimNode) -> list[tuple[int, list[int], int]]:
     """Return the id, parents and generation of each segment. A parent that ranges share is listed once for each."""
     return [
-        (one.segment_id, list(log.parents_of(one)), one.generation)
+        (one.segment_id, list(log.chain.parents_of(one)), one.generation)
         for log in replicas(world)
         for one in log.segments
     ]

@@ -1,4 +1,4 @@
-"""Remembers which append positions of a range were rolled back.
+"""Tracks which append positions of a range are committed or rolled back, and who waits for them.
 
 A rolled-back position is never reported as committed, however far the log advances. Memory is bounded: positions
 older than the remembered intervals are all treated as lost, which is the safe answer.
@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from typing import Final
+
+from storage.io.flusher import Outcome
 
 REMEMBERED: Final = 1000
 
@@ -37,3 +39,25 @@ class LostPositions:
     def __contains__(self, lsn: int) -> bool:
         at = bisect_left(self._upto, lsn)
         return 0 < lsn <= self._unknown_upto or (at < len(self._upto) and self._after[at] < lsn)
+
+
+class CommitWaiters:
+    """Callbacks by append position. The methods remove and return those that are due, and the owner calls them."""
+
+    def __init__(self) -> None:
+        self.lost = LostPositions()
+        self.waiting: dict[int, list[Outcome]] = {}
+
+    def take_up_to(self, lsn: int) -> list[Outcome]:
+        """Take the waiters of the positions up to `lsn`, in the order of their positions."""
+        callbacks: list[Outcome] = []
+        for position in sorted(self.waiting):
+            if position > lsn:
+                break
+            callbacks += self.waiting.pop(position)
+        return callbacks
+
+    def roll_back(self, after: int, upto: int) -> list[Outcome]:
+        """Mark the newest positions, (after, upto], as lost, and take their waiters."""
+        self.lost.add(after, upto)
+        return [one for lsn in sorted(self.waiting) if lsn > after for one in self.waiting.pop(lsn)]
