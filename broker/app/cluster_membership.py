@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable
 from functools import partial
 from typing import Final, Protocol
 
+from broker.app.environment import Environment
 from broker.app.fenced_nodes import FencedNodes
-from broker.app.leaderships import Leaderships
 from broker.controller.node_join import NodeJoin
 from broker.metadata.cluster_view import Broker
 from broker.metadata.data_directory import METADATA_DIRECTORY, make_dir_durable
@@ -17,10 +17,11 @@ from broker.metadata.node_registry import is_removed
 from broker.peers.membership import KnownRecoveries, NodeHeartbeat, NodeRemoved, NodeStopping, PeerAddresses
 from broker.peers.ranges import AllLeaders
 from broker.replicas.integrity.rebuild import RebuildDriver
+from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, Address, Links, PeerDirectory
+from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, PeerDirectory
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.core.membership import Membership
@@ -29,8 +30,6 @@ from raftish.host.group import Group
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import sleep
-from storage.io.clock import Scheduler
-from storage.io.disk import Disk
 from txn import keys
 from txn.store import MetaStore
 
@@ -57,16 +56,20 @@ class LocalNode(Protocol):
     @property
     def broker(self) -> Broker: ...
 
+    def on_lost_state(self, reason: str) -> None:
+        """The data directory is wiped or stale. See `LostState.mark`."""
+
+    def on_tick(self) -> None:
+        """Called once per heartbeat interval after the node has joined."""
+
 
 class ClusterMembership:
     """Joins the cluster, sends this node's heartbeats, and knows which nodes are members and which are live.
 
+    Without `--peers`, the node sends nothing and has no heartbeat timer.
+
     Args:
-        peers: The peer addresses in `--peers`. Without any, the node sends nothing and has no heartbeat timer.
         process_id: A random number that identifies this process.
-        on_lost_state: Called with the reason if the data directory is wiped or stale. See `LostState.mark`.
-        on_tick: Called once per heartbeat interval after the node has joined.
-        fatal: Called when the node has to stop.
 
     Attributes:
         group: The metadata Raft group, once this node has joined it.
@@ -77,29 +80,16 @@ class ClusterMembership:
         Fatal: An unsafe recovery was interrupted, or the node needs `--peers`.
     """
 
-    def __init__(
-        self,
-        node: LocalNode,
-        peers: Mapping[int, Address],
-        disk: Disk,
-        scheduler: Scheduler,
-        network: Links,
-        *,
-        new_directory_id: Callable[[], int],
-        process_id: int,
-        on_lost_state: Callable[[str], None],
-        on_tick: Callable[[], None],
-        fatal: Callable[[Exception], None],
-    ) -> None:
+    def __init__(self, env: Environment, node: LocalNode, process_id: int) -> None:
+        peers, disk, scheduler = env.peers, env.disk, env.scheduler
+        self.has_peers = bool(peers)
         self.group: Group | None = None
         self.is_stopping = False
         self._node = node
-        self._node_id = node.rpc.node_id
+        self.node_id = node.rpc.node_id
         self._scheduler = scheduler
         self._configured_peers = dict(peers)
-        self._on_lost_state = on_lost_state
-        self._on_tick = on_tick
-        self._fatal = fatal
+        self._fatal = env.fatal
         self._ticks = 0
         self._leaders_digest: int | None = None
         self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
@@ -109,20 +99,20 @@ class ClusterMembership:
             node.rpc,
             list(peers),
             disk,
-            new_directory_id,
+            env.new_directory_id,
             has_nothing=lambda: not node.metadata.replicated.applied_lsn,
-            on_wiped=on_lost_state,
-            fatal=fatal,
+            on_wiped=node.on_lost_state,
+            fatal=env.fatal,
         )
         if not self.join.is_done:
             self._check_is_alone(self.join.bootstrap.founders)
         self.generations = Generations(
-            self._node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=self._on_stale
+            self.node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=self._on_stale
         )
         self.directory = PeerDirectory(
             node.rpc,
             peers,
-            network,
+            env.network,
             scheduler,
             recorded=self._recorded_addresses,
             members=self.members,
@@ -148,7 +138,7 @@ class ClusterMembership:
         await self.join.accepted
 
     async def _listen_before_founding(self) -> None:
-        log.info("node %d founds a cluster unless one claims it within %d ms", self._node_id, LISTEN_MS)
+        log.info("node %d founds a cluster unless one claims it within %d ms", self.node_id, LISTEN_MS)
         await sleep(self._scheduler, LISTEN_MS)
         # Only a member of a cluster sends heartbeats. It will also say what the cluster knows about this node.
         while not self.join.is_done and self.directory.recently_seen():
@@ -157,7 +147,7 @@ class ClusterMembership:
             self.join.found_alone()
 
     async def _listen_before_leading(self) -> None:
-        log.info("node %d is the only voter, and listens for other nodes for %d ms", self._node_id, LISTEN_MS)
+        log.info("node %d is the only voter, and listens for other nodes for %d ms", self.node_id, LISTEN_MS)
         await sleep(self._scheduler, LISTEN_MS)
         if silent := self._silent_unknown_peers():
             log.warning(
@@ -169,7 +159,7 @@ class ClusterMembership:
             await sleep(self._scheduler, HEARTBEAT_MS)
 
     def _silent_unknown_peers(self) -> list[int]:
-        known = {self._node_id, *self.join.bootstrap.founders, *self.join.addresses}
+        known = {self.node_id, *self.join.bootstrap.founders, *self.join.addresses}
         unknown = sorted(self._configured_peers.keys() - known)
         return [node for node in unknown if self.accepts(node) and not self.accepts_raft(node)]
 
@@ -181,7 +171,7 @@ class ClusterMembership:
     def _seems_alone(self) -> bool:
         """Whether this node is the only voter according to its own metadata log, and could elect itself."""
         _, members = self._node.metadata.known_members(self.first_members)[-1]
-        return members.voters == {self._node_id} and METADATA_GROUP not in self._node.rebuilds.groups
+        return members.voters == {self.node_id} and METADATA_GROUP not in self._node.rebuilds.groups
 
     def _on_stale(self, reason: str) -> None:
         # A rebuild keeps the logs. This copy may have led since it was restored, in terms that others have used too.
@@ -190,7 +180,7 @@ class ClusterMembership:
                 f"{reason}. It dates from when this node was the only voter, so it cannot be brought up to date. "
                 "Start the node with an empty data directory to rebuild it from its peers"
             )
-        self._on_lost_state(reason)
+        self._node.on_lost_state(reason)
 
     def joined(self, group: Group) -> None:
         """Take the members from the metadata group from now on. Raises `Fatal` if the node needs `--peers`."""
@@ -198,7 +188,7 @@ class ClusterMembership:
         self.group = group
 
     def _check_is_alone(self, members: Collection[int]) -> None:
-        if not self._configured_peers and set(members) != {self._node_id}:
+        if not self._configured_peers and set(members) != {self.node_id}:
             raise Fatal(f"it belongs to a cluster of the nodes {sorted(members)}; start it with --peers")
 
     def watch(self, view: MetaStore) -> None:
@@ -219,7 +209,7 @@ class ClusterMembership:
 
     def live_nodes(self) -> set[int]:
         """Return this node and the nodes with a recent heartbeat, except those that are stopping."""
-        return {self._node_id, *self.directory.recently_seen()} - self.directory.stopped
+        return {self.node_id, *self.directory.recently_seen()} - self.directory.stopped
 
     def peer_address(self, node: int) -> str:
         """Return HOST:PORT of the node's peer listener, or an empty string if it is unknown."""
@@ -235,7 +225,7 @@ class ClusterMembership:
         brokers = {node: broker for node, broker in seen.items() if node in members}
         if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
             brokers = self._recorded_brokers(members) | brokers
-        brokers[self._node_id] = self._node.broker
+        brokers[self.node_id] = self._node.broker
         return [brokers[node] for node in sorted(brokers)]
 
     def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
@@ -329,7 +319,7 @@ class ClusterMembership:
         if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0 and self._leads_metadata():
             messages.append(PeerAddresses(self.directory.addresses_of(self.members() or ())))
         if self.group is not None:
-            self._on_tick()
+            node.on_tick()
         return messages
 
     def _heartbeat(self) -> NodeHeartbeat | None:

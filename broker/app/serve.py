@@ -18,6 +18,7 @@ import uvloop
 from broker.app.allocator import keep_freed_memory, tune_garbage_collector
 from broker.app.cluster_node import ClusterNode
 from broker.app.compaction_process import CompactionProcess
+from broker.app.environment import Environment
 from broker.app.event_loop import LoopScheduler
 from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
 from broker.app.no_peers import NoPeers
@@ -150,7 +151,7 @@ class _Process:
     ) -> ClusterNode:
         config, network = self._config, self._network
         claim(disk, config.node_id)
-        return ClusterNode(
+        env = Environment(
             config.node_id,
             parse_peers(config.peers),
             disk,
@@ -170,6 +171,7 @@ class _Process:
             ),
             remote_workers=remote_workers,
         )
+        return ClusterNode(env)
 
     async def _start(self, node: ClusterNode, server: Server, security: NodeSecurity) -> str:
         """Start the node and open its client listeners. Returns their addresses."""

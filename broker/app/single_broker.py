@@ -16,7 +16,7 @@ def when_serving(node: ClusterNode, done: Callable[[], None]) -> None:
     """Call `done` when the node is the controller and leads all its intact ranges."""
 
     async def wait() -> None:
-        await node.wait_until(lambda: _is_loaded(node))
+        await node.changes.wait_until(lambda: _is_loaded(node))
         with contextlib.suppress(TimedOut):  # On a failing disk, this may never finish.
             await timeout(node.node.scheduler, LAYOUT_WAIT_MS, _finish_interrupted_work(node))
         done()
@@ -33,7 +33,7 @@ def _is_loaded(node: ClusterNode) -> bool:
 
 async def _finish_interrupted_work(node: ClusterNode) -> None:
     # An interrupted split or merge would make clients retry.
-    await node.wait_until(lambda: not _is_changing_layout(node))
+    await node.changes.wait_until(lambda: not _is_changing_layout(node))
     # Transactions that the last process left without an outcome would hold back readers.
     await gather(node.transactions.participants.settle_all())
 

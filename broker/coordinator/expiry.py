@@ -17,13 +17,13 @@ from txn.store import StoreFailed, TryAgain
 
 
 class Expiry:
-    """Runs the periodic sweeps. `shards` returns the shards that serve on this node."""
+    """Runs the periodic sweeps. `shards` yields the shards that serve on this node."""
 
     def __init__(
         self,
         scheduler: Scheduler,
         settings: BrokerSettings,
-        shards: Callable[[], Iterable[CoordinatorShard]],
+        shards: Iterable[CoordinatorShard],
     ) -> None:
         self._scheduler = scheduler
         self._settings = settings
@@ -44,7 +44,7 @@ class Expiry:
         config = self._settings.current
         while True:
             await sleep(self._scheduler, config.transaction_remove_expired_transaction_cleanup_interval_ms)
-            for shard in list(self._shards()):
+            for shard in list(self._shards):
                 await self._sweep(
                     shard, shard.coordinator.id_expiry.part, config.transactional_id_expiration_ms
                 )
@@ -54,7 +54,7 @@ class Expiry:
         config = self._settings.current
         while True:
             await sleep(self._scheduler, config.offsets_retention_check_interval_ms)
-            for shard in list(self._shards()):
+            for shard in list(self._shards):
                 await self._sweep(shard, shard.offset_expiry.part, config.offsets_retention_minutes * 60_000)
 
     async def _sweep(self, shard: CoordinatorShard, part: Callable[[int], bool], expiration_ms: int) -> None:

@@ -8,10 +8,9 @@ term. See docs/design.md, "Coordinator shards".
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from broker.coordinator import shard_log
 from broker.coordinator.journal import LOADED_LSN, ShardJournal
@@ -36,20 +35,24 @@ _OPTIONS: Final = Options()
 T = TypeVar("T")
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ShardHost:
+class ShardHost(Protocol):
     """What loading a shard needs from its node."""
 
-    make_shard: Callable[[MetaStore, int, int, int, TermTasks], CoordinatorShard]
-    """Takes the store, the shard's number, the term, the loss term and the term's scheduler."""
-    loss_term: Callable[[int, int], int]
-    """Takes a Raft group that this node leads, and a shard."""
-    metadata_index: Callable[[], int]
-    """Returns how far this node has applied the cluster metadata."""
-    await_metadata: Callable[[int], Awaitable[None]]
-    """Returns when this node knows all that a node knew at the given metadata index."""
-    on_load_ended: Callable[[], None]
-    """Called when a shard begins to serve or turns out to be unreadable."""
+    def make_shard(
+        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
+    ) -> CoordinatorShard: ...
+
+    def loss_term(self, group: int, shard: int) -> int:
+        """Return the loss term of a shard in a Raft group that this node leads."""
+
+    def metadata_index(self) -> int:
+        """Return how far this node has applied the cluster metadata."""
+
+    async def await_metadata(self, index: int) -> None:
+        """Return when this node knows all that a node knew at the given metadata index."""
+
+    def on_load_ended(self) -> None:
+        """Called when a shard begins to serve or turns out to be unreadable."""
 
 
 class RangeTerm:

@@ -6,33 +6,31 @@ arrives may take the node over a limit, which then refuses only what is new.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from broker.coordinator.manager import ShardManager
 from broker.groups.usage import GroupUsage
 
 
 class ShardTotals:
-    """Implements `broker.coordinator.services.Totals`. `shards` returns the shards that serve on this node."""
+    """Implements `broker.coordinator.services.Totals`."""
 
-    def __init__(self, shards: Callable[[], ShardManager]) -> None:
+    def __init__(self, shards: ShardManager) -> None:
         self._shards = shards
 
     def transactional_ids(self) -> int:
-        return sum(len(shard.coordinator.ids) for shard in self._shards())
+        return sum(len(shard.coordinator.ids) for shard in self._shards)
 
     def open_transactions(self) -> int:
-        return sum(map(len, self._shards().open_transactions.values()))
+        return sum(map(len, self._shards.open_transactions.values()))
 
     def open_transactions_of(self, owner: str) -> int:
-        return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards())
+        return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards)
 
     def multi_producer_transactions(self) -> int:
-        return sum(len(shard.coordinator.multi_producer) for shard in self._shards())
+        return sum(len(shard.coordinator.multi_producer) for shard in self._shards)
 
     def sinks(self) -> int:
-        return sum(shard.coordinator.multi_producer.sink_count() for shard in self._shards())
+        return sum(shard.coordinator.multi_producer.sink_count() for shard in self._shards)
 
     def groups_outside(self, number: int) -> GroupUsage:
-        others = [shard.groups.usage() for shard in self._shards() if shard.number != number]
+        others = [shard.groups.usage() for shard in self._shards if shard.number != number]
         return GroupUsage(*map(sum, zip(*others, strict=True)))

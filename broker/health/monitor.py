@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from broker.config.broker_config import BrokerConfig
+from broker.config.broker_settings import BrokerSettings
 from broker.health.probe import Probe
 from broker.metadata.cluster_view import RangeStatus
 from broker.monitoring.problems import Finding, Kind, Problems
@@ -53,15 +53,15 @@ class _Totals(NamedTuple):
 class Monitor:
     """Watches one node. A simulated node does not call `start`."""
 
-    def __init__(self, probe: Probe, scheduler: Scheduler, config: Callable[[], BrokerConfig]) -> None:
+    def __init__(self, probe: Probe, scheduler: Scheduler, settings: BrokerSettings) -> None:
         self.probe = probe
-        self.node_id = config().node_id
+        self.node_id = settings.current.node_id
         self.started_ms = scheduler.now_ms()
         self.problems = Problems(self.node_id)
         self._space: Callable[[], tuple[int, int]] = DiskSpace
         self._connections: Callable[[], int] = int
         self._scheduler = scheduler
-        self._config = config
+        self._settings = settings
         self._history: deque[inspection.Throughput] = deque(maxlen=HISTORY_SAMPLES)
         self._last_sample: tuple[int, _Totals] | None = None
         self._timer: Timer | None = None
@@ -145,7 +145,7 @@ class Monitor:
     def _disk_findings(self) -> Iterator[Finding]:
         total, free = self.disk_space()
         # Writes stop at the reserve, so the warning must come before that.
-        reserve = effective_reserve(total, self._config().disk_reserve_bytes)
+        reserve = effective_reserve(total, self._settings.current.disk_reserve_bytes)
         if 0 <= free < reserve + min(total * DISK_LOW_FRACTION, DISK_LOW_MAX_BYTES):
             kind = Kind.DISK_FULL if free < DISK_FULL_BYTES else Kind.DISK_LOW
             message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
@@ -178,7 +178,7 @@ class Monitor:
                     yield Finding(Kind.RANGE_UNDER_REPLICATED, one.name, message)
 
     def _transaction_findings(self) -> Iterator[Finding]:
-        now_ms, limit_ms = self._scheduler.now_ms(), self._config().transaction_stuck_ms
+        now_ms, limit_ms = self._scheduler.now_ms(), self._settings.current.transaction_stuck_ms
         for one in self.probe.open_transactions():
             if now_ms - one.created_ms > limit_ms:
                 message = (

@@ -1,4 +1,4 @@
-"""Tells a node's periodic tasks which ranges have changed, so that idle ranges cost them nothing.
+"""Tells a node's tasks what has changed, so that they need not poll and idle ranges cost them nothing.
 
 See docs/raft.md, "Idle ranges".
 """
@@ -7,6 +7,43 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
+
+from raftish.tasks import Signal
+from storage.io.clock import Paced, Scheduler
+
+WAKE_INTERVAL_MS: Final = 10
+
+
+class NodeChanges:
+    """Wakes the tasks that wait for a change of the metadata, of a leader or of a local replica.
+
+    Args:
+        reconcile: Runs before the tasks.
+
+    Attributes:
+        wake: Reports a change. Changes within `WAKE_INTERVAL_MS` are coalesced.
+        wait: Returns a future that the next change completes.
+    """
+
+    def __init__(self, scheduler: Scheduler, reconcile: Callable[[], None]) -> None:
+        self._reconcile = reconcile
+        self._signal = Signal()
+        self._paced = Paced(scheduler, WAKE_INTERVAL_MS, self._notify)
+        self.wake = self._paced.wake
+        self.wait = self._signal.wait
+
+    async def wait_until(self, condition: Callable[[], object]) -> None:
+        """Return when `condition` holds. Whatever can make it true must call `wake`."""
+        while not condition():
+            await self.wait()
+
+    def _notify(self) -> None:
+        self._reconcile()
+        self._signal.notify()
+
+    def close(self) -> None:
+        self._paced.close()
 
 
 class RangeChanges:

@@ -110,3 +110,11 @@ class HostedReplica:
     def raft_group(self) -> Group | None:
         """The replica's Raft group, from when it has joined until it is taken offline."""
         return self.range.group if self.range is not None else None
+
+
+class HostedReplicas(dict[int, HostedReplica]):
+    """A node's replicas in any stage, by Raft group id. Only the `ReplicaManager` adds and removes them."""
+
+    def replica_of(self, group: int) -> RangeReplica | None:
+        hosted = self.get(group)
+        return hosted.replica if hosted is not None and hosted.stage is not Stage.REMOVING else None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
@@ -12,7 +11,7 @@ from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory, first_segment
 from broker.replicas.child_bootstrap import ChildBootstrap, new_range
-from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.snapshot_installs import Restorable, Restores
@@ -45,30 +44,38 @@ PREFERRED_LEADER_TIMEOUTS: Final = 3
 """The other replicas of a new topic wait this many more election timeouts, since that node may have many to create."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReplicaEvents:
-    """How the rest of the node learns about its replicas. The first argument is the Raft group id."""
+class ReplicaEvents(Protocol):
+    """How the rest of the node learns about its replicas."""
 
-    on_open: Callable[[int], None]
-    """The replica can serve. Called again after a snapshot has replaced it."""
-    on_gone: Callable[[int], None]
-    """The replica has moved to another node or is being repaired. The range still exists."""
-    on_progress: Callable[[int, Iterable[int]], None]
-    """The high watermarks of these partitions have moved."""
-    on_sealed: Callable[[int], None]
-    """A segment has been sealed."""
-    on_leader: Callable[[int], None]
-    """The leader or the term has changed."""
-    on_end: Callable[[int], None]
-    """A split or merge has ended the range's log."""
-    on_change: Callable[[], None]
-    """`ReplicaManager.has_started` or `leads_all` may have changed."""
+    def on_open(self, group: int) -> None:
+        """The replica can serve. Called again after a snapshot has replaced it."""
+
+    def on_gone(self, group: int) -> None:
+        """The replica has moved to another node or is being repaired. The range still exists."""
+
+    def on_progress(self, group: int, partitions: Iterable[int]) -> None:
+        """The high watermarks of these partitions have moved."""
+
+    def on_sealed(self, group: int) -> None:
+        """A segment has been sealed."""
+
+    def on_leader(self, group: int) -> None:
+        """The leader or the term has changed."""
+
+    def on_end(self, group: int) -> None:
+        """A split or merge has ended the range's log."""
+
+    def on_change(self) -> None:
+        """`ReplicaManager.has_started` or `leads_all` may have changed."""
+
+    def while_disk_is_full(self) -> None:
+        """See `DiskGuard.while_full`."""
 
 
 class ReplicaOwner(Protocol):
     """What the loader needs from the `ReplicaManager`."""
 
-    hosted: dict[int, HostedReplica]
+    hosted: HostedReplicas
     cache: SegmentCache
     disk_guard: DiskGuard
     repairs_damage: bool

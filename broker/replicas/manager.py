@@ -20,7 +20,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.moves import may_hold
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.changes import RangeChanges
-from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
 from broker.replicas.loader import CREATE_AGAIN_MS, ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
@@ -58,7 +58,7 @@ class ReplicaManager:
 
     def __init__(
         self,
-        node_id: int,
+        hosted: HostedReplicas,
         disk: Disk,
         scheduler: Scheduler,
         host: Host,
@@ -72,8 +72,10 @@ class ReplicaManager:
         repairs_damage: bool,
     ) -> None:
         self.disk_guard = DiskGuard(disk, scheduler, disk_reserve_bytes)
+        self.disk_guard.while_full = events.while_disk_is_full
         self.repairs_damage = repairs_damage
-        self.hosted: dict[int, HostedReplica] = {}
+        self.hosted = hosted
+        self.replica_of = hosted.replica_of
         self.handed_over: set[int] = set()
         """The groups whose leadership is being transferred. They accept no writes meanwhile."""
         self.deleting: set[int] = set()
@@ -94,7 +96,7 @@ class ReplicaManager:
         host.on_activity = self.changes.note
         self._changed = self.changes.reader()
         self._faulty: set[int] = set()
-        self._node_id = node_id
+        self._node_id = rpc.node_id
         self._disk = disk
         self._scheduler = scheduler
         self._host = host
@@ -142,10 +144,6 @@ class ReplicaManager:
     def _delete_without_slot(self) -> None:
         while self._without_slot:
             delete_files(self._disk, self._without_slot.pop())
-
-    def replica_of(self, group: int) -> RangeReplica | None:
-        hosted = self.hosted.get(group)
-        return hosted.replica if hosted is not None and hosted.stage is not Stage.REMOVING else None
 
     def deleter_of(self, group: int) -> SegmentDeleter | None:
         hosted = self.hosted.get(group)

@@ -12,16 +12,17 @@ about to add this node.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection
 from typing import Final
 
 from broker.metadata.cluster_view import NO_NODE
 from broker.metadata.moves import is_done, next_change
 from broker.metadata.placement import has_majority
-from broker.peers.ranges import MembershipQuery, NotAMember
+from broker.peers.ranges import MembershipQuery, NotAMember, ReplicaDropped
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.leadership_transfer import best_target
+from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.view import RangesView
 from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
@@ -36,37 +37,21 @@ RESEND_PASSES: Final = 5
 
 
 class ReplicaReassigner:
-    """The reconciliation loop for the replicas on one node.
-
-    Args:
-        leader_of: Returns the leader of a group, or NO_NODE.
-        live_nodes: Returns the nodes with a recent heartbeat.
-        reached_target: Called with the groups that have nothing left to do.
-        dropped: Tells the controller that this node has deleted its replica. The message may be lost.
-        transfer_leadership: Takes a group that this node leads, and the target node.
-    """
+    """The reconciliation loop for the replicas on one node."""
 
     def __init__(
         self,
-        node_id: int,
-        replica_manager: ReplicaManager,
-        scheduler: Scheduler,
-        *,
-        leader_of: Callable[[int], int],
-        live_nodes: Callable[[], Collection[int]],
         rpc: RpcEndpoint,
-        reached_target: Callable[[list[int]], None],
-        dropped: Callable[[int], None],
-        transfer_leadership: Callable[[int, int], None],
+        scheduler: Scheduler,
+        replica_manager: ReplicaManager,
+        view: RangesView,
+        leaderships: Leaderships,
     ) -> None:
-        self._node_id = node_id
-        self._replica_manager = replica_manager
-        self._leader_of = leader_of
-        self._live_nodes = live_nodes
+        self._node_id = rpc.node_id
         self._rpc = rpc
-        self._reached_target = reached_target
-        self._dropped = dropped
-        self._transfer_leadership = transfer_leadership
+        self._replica_manager = replica_manager
+        self._view = view
+        self._leaderships = leaderships
         self._passes = 0
         self._due: set[int] = set()
         """The groups that may need work. All others cost nothing."""
@@ -106,7 +91,7 @@ class ReplicaReassigner:
         if self._due:
             self._passes_due.wake()
         if reached_target:
-            self._reached_target(reached_target)
+            self._leaderships.changed(reached_target)
 
     def _step(self, hosted: HostedReplica) -> bool:
         """Take the next step for one replica. Return whether it has nothing left to do."""
@@ -129,8 +114,13 @@ class ReplicaReassigner:
         record = self._replica_manager.record(group)
         if record is None or self._node_id not in record.left or self._node_id in record.dropped:
             return True
-        if self._passes % RESEND_PASSES == 0 and self._replica_manager.has_dropped(group):
-            self._dropped(group)
+        controller = self._view.controller()
+        if (
+            self._passes % RESEND_PASSES == 0
+            and controller != NO_NODE
+            and self._replica_manager.has_dropped(group)
+        ):
+            self._rpc.send(controller, ReplicaDropped(group))
         return False
 
     # At the leader.
@@ -159,12 +149,12 @@ class ReplicaReassigner:
         assert change is not None
         voters = raft.membership.voters
         if change == Change(Step.REMOVE, self._node_id):
-            staying = set(goal).intersection(self._live_nodes())
+            staying = set(goal).intersection(self._view.members.live_nodes())
             if (target := best_target(group, voters - staying)) is not None:
-                self._transfer_leadership(hosted.number, target)
+                self._leaderships.transfer_leadership(hosted.number, target)
             return False
         after = voters | {change.node} if change.step is Step.PROMOTE else voters - {change.node}
-        if change.step is Step.ADD_LEARNER or has_majority(after, self._live_nodes()):
+        if change.step is Step.ADD_LEARNER or has_majority(after, self._view.members.live_nodes()):
             group.change_members(change)
             log.info("range group %d: %s node %d", hosted.number, change.step.value, change.node)
         return False
@@ -187,7 +177,7 @@ class ReplicaReassigner:
             # The replica never left term 0, so it has neither voted nor acknowledged anything.
             self._replica_manager.depart(hosted.number)
             return
-        leader = self._leader_of(hosted.number)
+        leader = self._view.of_group(hosted.number).leader
         if leader not in (NO_NODE, self._node_id):
             self._rpc.send(leader, MembershipQuery(hosted.number))
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Protocol
 
 from broker.metadata.records import RangeRecord
 from broker.replicas.manager import ReplicaManager
@@ -13,31 +13,30 @@ from txn import keys
 from txn.store import Change, Event, MetaStore
 
 
-class RecordWatch:
-    """Passes committed `/topic/` and `/range/` changes to this node's topics, replica manager and reassigner.
+class RecordEvents(Protocol):
+    def on_range_deleted(self, group: int) -> None: ...
 
-    Args:
-        on_gone: Called with the id of a deleted range.
-        on_topics_deleted: Called once for each batch of changes that deletes topics.
-        on_settled: Called after each batch of changes.
-    """
+    def on_topics_deleted(self) -> None:
+        """Called once for each batch of changes that deletes topics."""
+
+    def on_change(self) -> None:
+        """Called after each batch of changes."""
+
+
+class RecordWatch:
+    """Passes committed `/topic/` and `/range/` changes to this node's topics, replica manager and reassigner."""
 
     def __init__(
         self,
         topics: RangeTopics,
         replica_manager: ReplicaManager,
         reassigner: ReplicaReassigner,
-        *,
-        on_gone: Callable[[int], None],
-        on_topics_deleted: Callable[[], None],
-        on_settled: Callable[[], None],
+        events: RecordEvents,
     ) -> None:
         self._topics = topics
         self._replica_manager = replica_manager
         self._reassigner = reassigner
-        self._on_gone = on_gone
-        self._on_topics_deleted = on_topics_deleted
-        self._on_settled = on_settled
+        self._events = events
 
     def watch(self, view: MetaStore) -> None:
         view.watch(self._on_ranges, prefix=keys.RANGES)
@@ -53,7 +52,7 @@ class RecordWatch:
                 self._topics.deletion_lsn = event.lsn
         self._topics.topics_lsn = events[-1].lsn
         if self._topics.deletion_lsn != deletion_lsn:
-            self._on_topics_deleted()
+            self._events.on_topics_deleted()
         self._settle()
 
     def _on_ranges(self, events: list[Event]) -> None:
@@ -67,14 +66,14 @@ class RecordWatch:
         self._topics.range_is(group, record)
         if record is None:
             self._replica_manager.on_record_deleted(group)
-            self._on_gone(group)
+            self._events.on_range_deleted(group)
         else:
             self._replica_manager.on_record(group, record, lsn)
             self._reassigner.touch(group)
 
     def _settle(self) -> None:
         self._topics.settle()
-        self._on_settled()
+        self._events.on_change()
 
 
 def _changes(event: Event, known: Iterable[str]) -> list[tuple[str, Any]]:

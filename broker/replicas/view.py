@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
+from typing import Protocol
 
 from broker.metadata import moves, succession
 from broker.metadata.assignment import replication_factor
@@ -25,64 +26,70 @@ from broker.peers.ranges import LeaderStatus
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
+from broker.replicas.raft.peer_directory import PeerDirectory
 from broker.replicas.range_summaries import RangeSummaries, RangeSummary
 from broker.replicas.sequence_gaps import SequenceGaps
 from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
+from raftish.host.host import Host
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode
 
 
-class RangesView:
-    """What this node currently knows about brokers, ranges and leaders. It may be stale. No method blocks.
+class Members(Protocol):
+    """The cluster's nodes, as `ClusterMembership` knows them."""
 
-    Args:
-        named: Returns the brokers to list to clients.
-        live_nodes: Returns the nodes with a recent heartbeat.
-        is_failing_over: See `Host.is_failing_over`.
-        metadata: Returns the metadata Raft group once this node has joined it.
-    """
+    node_id: int
+    has_peers: bool
+    group: Group | None
+    directory: PeerDirectory
+
+    def brokers(self) -> Sequence[Broker]: ...
+
+    def live_nodes(self) -> set[int]: ...
+
+    def controller_id(self) -> int | None: ...
+
+    def voters(self) -> Collection[int]: ...
+
+    def peer_address(self, node: int) -> str: ...
+
+
+class RangesView:
+    """What this node currently knows about brokers, ranges and leaders. It may be stale. No method blocks."""
 
     def __init__(
         self,
-        node_id: int,
+        members: Members,
+        host: Host,
         clock: Scheduler,
         topics: RangeTopics,
         replica_manager: ReplicaManager,
         leaders: Leaders,
-        *,
-        named: Callable[[], Sequence[Broker]],
-        live_nodes: Callable[[], Collection[int]],
-        is_failing_over: Callable[[int], bool],
-        metadata: Callable[[], Group | None],
-        default_replication_factor: int,
-        has_peers: bool,
     ) -> None:
-        self.node_id = node_id
-        self.has_peers = has_peers
+        self.members = members
+        self.node_id = members.node_id
+        self.has_peers = members.has_peers
         """False if the node runs without `--peers`, so that no other node can join it."""
-        self.sequence_gaps = SequenceGaps(has_peers=has_peers)
+        self.sequence_gaps = SequenceGaps(has_peers=self.has_peers)
         self._clock = clock
         self._topics = topics
         self._replica_manager = replica_manager
         self._leaders = leaders
-        self._named = named
-        self._live_nodes = live_nodes
-        self.is_failing_over = is_failing_over
-        self._metadata = metadata
-        self._default_factor = default_replication_factor
+        self.is_failing_over = host.is_failing_over
+        self._default_factor = topics.config.default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
         self.summaries = RangeSummaries(self.summarize, replica_manager.changes.reader())
 
     def brokers(self) -> Sequence[Broker]:
         """Return the brokers to list to clients. Some may be down."""
-        return self._named()
+        return self.members.brokers()
 
     def controller(self) -> int:
         """Return the controller's node id, or NO_NODE."""
-        group = self._metadata()
+        group = self.members.group
         leader = group.leader if group is not None else None
         return NO_NODE if leader is None else leader
 
@@ -244,7 +251,9 @@ class RangesView:
             parents = {one: self._topics.ranges[one] for one in record.parents if one in self._topics.ranges}
             group = next(iter(overlapping(parents, partition.index, partition.index)), group)
         known = self.of_group(group)
-        is_listed = known.leader == self.node_id or any(one.id == known.leader for one in self._named())
+        is_listed = known.leader == self.node_id or any(
+            one.id == known.leader for one in self.members.brokers()
+        )
         leader = known.leader if is_listed else NO_NODE
         return Leadership(leader, known.epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
 
@@ -389,7 +398,7 @@ class RangesView:
 
     def metadata_status(self) -> list[RangeStatus]:
         """Return the status of the metadata group, or an empty list until this node has joined it."""
-        metadata = self._metadata()
+        metadata = self.members.group
         if metadata is None:
             return []
         raft = metadata.raft
@@ -408,7 +417,7 @@ class RangesView:
 
     def quorum(self) -> Quorum:
         """Return the state of the metadata group. Only the controller knows the other members' progress."""
-        group = self._metadata()
+        group = self.members.group
         assert group is not None, "the controller is a member"
         raft, now_ms = group.raft, self._clock.now_ms()
         followers = raft.leadership.progress if raft.leadership is not None else {}
@@ -428,7 +437,7 @@ class RangesView:
 
     def down_nodes(self) -> Collection[int]:
         """Return the members that are unreachable from this node or are stopping."""
-        group, live_nodes = self._metadata(), self._live_nodes()
+        group, live_nodes = self.members.group, self.members.live_nodes()
         return [node for node in group.raft.membership if node not in live_nodes] if group is not None else ()
 
     def replication_factor(self, wanted: int) -> int:
@@ -438,6 +447,6 @@ class RangesView:
             KafkaError: INVALID_REPLICATION_FACTOR if `wanted` is not between 1 and the number of voters of the metadata
                 group, which includes draining nodes.
         """
-        group = self._metadata()
+        group = self.members.group
         nodes = len(group.raft.membership.voters) if group is not None else 1
         return replication_factor(wanted, nodes, self._default_factor)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.app.leaderships import STOP_TIMEOUT_MS
+from broker.replicas.leaderships import STOP_TIMEOUT_MS
 from tests.simulation.admin.deployment import Deployment, new_topic
 
 

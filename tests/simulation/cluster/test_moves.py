@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from broker.app import cluster_node as member_module
+from broker.app import consensus
 from broker.controller import replica_moves
 from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
@@ -140,7 +140,7 @@ def test_added_node_that_was_removed_while_down_shuts_down_when_it_returns():
 
 
 def test_late_joining_node_receives_the_metadata_as_a_snapshot(monkeypatch):
-    monkeypatch.setattr(member_module, "LogLimits", partial(LogLimits, part_bytes=1024, keep_bytes=0))
+    monkeypatch.setattr(consensus, "LogLimits", partial(LogLimits, part_bytes=1024, keep_bytes=0))
     cluster = SimRanges(5, snapshot_log_bytes=2000)
     for number in range(12):
         cluster.create_topic(f"t{number}", 2)

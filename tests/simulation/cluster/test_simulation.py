@@ -128,7 +128,7 @@ def test_restarted_node_creates_new_replicas_and_removes_deleted_ones():
     cluster.run_until(lambda: not any(cluster.disks[away].list(directory(group)) for group in groups))
     member = cluster.members[away]
     assert set(member.replica_manager.hosted) == set(member.topics.ranges)
-    assert not set(groups) & set(member._hard_states.groups)
+    assert not set(groups) & set(member.consensus.hard_states.groups)
     for writer in writers:
         partition = member.topics.get("new").partitions[writer.partition]
         assert partition.high_watermark == len(writer.acked)

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from broker.app.cluster_node import ClusterNode
+from broker.app.environment import Environment
 from broker.config.broker_config import BrokerConfig
 from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE, claim
@@ -27,15 +28,17 @@ RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 PEER_PORT = 9093
 
 
-class _ObservedNode(ClusterNode):
-    on_shard: Callable[[int, int], None]
-    """Gets the number and the loss term of each coordinator shard that the node loads."""
+def _observe_shards(member: ClusterNode, on_shard: Callable[[int, int], None]) -> None:
+    """Pass the number and the loss term of each coordinator shard that the node loads to `on_shard`."""
+    make_shard = member._coordinators.make_shard
 
-    def _make_shard(
-        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
+    def observed(
+        store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
     ) -> CoordinatorShard:
-        self.on_shard(number, loss_term)
-        return super()._make_shard(store, number, term, loss_term, tasks)
+        on_shard(number, loss_term)
+        return make_shard(store, number, term, loss_term, tasks)
+
+    member._coordinators.make_shard = observed  # type: ignore[method-assign]
 
 
 class ClusterMachine(Machine):
@@ -101,7 +104,7 @@ class ClusterMachine(Machine):
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
         self.clock = DriftingClock(process)
-        self.member = _ObservedNode(
+        env = Environment(
             self.number,
             {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers},
             self.disk,
@@ -117,7 +120,8 @@ class ClusterMachine(Machine):
             boot_id=f"boot-{self.boots}",
             raft_config=RAFT,
         )
-        self.member.on_shard = self._on_shard
+        self.member = ClusterNode(env)
+        _observe_shards(self.member, self._on_shard)
         self.member.advertised = (self.name, 9092)
         self.member.start()
         self._ready()

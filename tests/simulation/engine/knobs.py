@@ -13,7 +13,7 @@ from typing import Any
 from unittest.mock import patch
 
 from broker.api.admin import cluster
-from broker.app import cluster_membership, cluster_node
+from broker.app import cluster_membership, consensus
 from broker.controller import member_changes, range_placement, shard_ranges
 from broker.controller.placement_driver import PlacementDriver
 from broker.metadata.placement import Policy
@@ -45,9 +45,9 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
     if left:
         # Not an AssertionError, which would count as the detection of a planted fault.
         raise TypeError(f"unknown knobs: {left}")
-    log_config, options = Rules.log_config, cluster_node.Options
+    log_config, options = Rules.log_config, consensus.Options
     Rules.log_config = lambda self, config: replace(log_config(self, config), **of_logs)  # type: ignore[method-assign]
-    cluster_node.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
+    consensus.Options = partial(options, **of_store)  # type: ignore[misc, assignment]
     try:
         with contextlib.ExitStack() as patches:
             for module, name, value in _SHORT_WAITS if knobs.get("short_waits") else ():
@@ -55,4 +55,4 @@ def turned(knobs: Mapping[str, Any]) -> Iterator[None]:
             yield
     finally:
         Rules.log_config = log_config  # type: ignore[method-assign]
-        cluster_node.Options = options  # type: ignore[misc]
+        consensus.Options = options  # type: ignore[misc]

@@ -53,9 +53,9 @@ def _recovery_without_votes() -> list[Change]:
 
 def _reboot_unnoticed() -> list[Change]:
     """Open transactions continue after a power cut, although writes may be lost (violates D2)."""
-    from broker.app import cluster_node
+    from broker.app import consensus
 
-    return [(cluster_node, "mark_suspect_after_reboot", lambda *_, **__: None)]
+    return [(consensus, "mark_suspect_after_reboot", lambda *_, **__: None)]
 
 
 def _start_without_aborted() -> list[Change]:

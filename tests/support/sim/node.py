@@ -9,6 +9,7 @@ from typing import Any
 from weakref import WeakSet
 
 from broker.app.cluster_node import ClusterNode
+from broker.app.environment import Environment
 from broker.app.no_peers import NoPeers
 from broker.app.request_router import RequestRouter
 from broker.app.single_broker import when_serving
@@ -148,7 +149,7 @@ def single_broker(
 ) -> ClusterNode:
     """Load and start a node without peers, as `sealog serve` does. Wait for `when_serving` before using it."""
     claim(disk, config.node_id)
-    node = ClusterNode(
+    env = Environment(
         config.node_id,
         {},
         disk,
@@ -164,6 +165,7 @@ def single_broker(
         boot_id=boot_id,
         remote_workers=remote_workers,
     )
+    node = ClusterNode(env)
     node.advertised = (host, 9092)
     node.start()
     return node

@@ -13,6 +13,7 @@ from dataclasses import replace
 import msgspec
 
 from broker.app.cluster_node import ClusterNode
+from broker.app.environment import Environment
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import claim
 from broker.metadata.node_registry import NodeState
@@ -112,7 +113,7 @@ class SimRanges:
         disk = self.disks[node]
         self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)
         claim(self.disks[node], node)
-        member = self.members[node] = ClusterNode(
+        env = Environment(
             node,
             {name: (f"peer-{name}", 1) for name in self.told.get(node, self.names)},
             self.disks[node],
@@ -128,6 +129,7 @@ class SimRanges:
             boot_id=f"boot-{self.disks[node].boots}",
             remote_workers=SimWorkers(self.bucket, self.disks[node], life),
         )
+        member = self.members[node] = ClusterNode(env)
         member.rpc._report = self.fatal.append  # a node must understand all that its peers send
         member.advertised = (f"sim-{node}", 9092)
         member.start()

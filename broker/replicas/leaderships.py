@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from broker.metadata.leaders import Leaders
 from broker.peers.ranges import AllLeaders, LeaderChanges, TransferLeadership
+from broker.replicas.changes import NodeChanges
 from broker.replicas.leadership_transfer import POLL_MS, best_target, transfer_leadership
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import METADATA_GROUP
@@ -27,12 +28,7 @@ ANNOUNCE_MS: Final = 10
 
 
 class Leaderships:
-    """Sends and handles the messages about range leaders.
-
-    Args:
-        full_nodes: The other nodes whose disks are full.
-        on_change: Called when another node reports a changed leader status.
-    """
+    """Sends and handles the messages about range leaders."""
 
     def __init__(
         self,
@@ -42,9 +38,7 @@ class Leaderships:
         view: RangesView,
         leaders: Leaders,
         rpc: RpcEndpoint,
-        *,
-        full_nodes: Collection[int],
-        on_change: Callable[[], None],
+        changes: NodeChanges,
     ) -> None:
         self._groups = host.groups
         self._replica_manager = replica_manager
@@ -53,8 +47,8 @@ class Leaderships:
         self._rpc = rpc
         self._scheduler = scheduler
         self._stop_deadline_ms: int | None = None
-        self._full_nodes = full_nodes
-        self._on_change = on_change
+        self._full_nodes = view.members.directory.disk_full
+        self._changes = changes
         self._announced: dict[int, tuple[Any, ...]] = {}
         """The status last announced for each group that this node leads."""
         self._changed: set[int] = set()
@@ -106,7 +100,7 @@ class Leaderships:
         for group in changed:
             self._replica_manager.changes.note(group)
         if changed:
-            self._on_change()
+            self._changes.wake()
 
     def _on_transfer_request(self, peer: int, message: TransferLeadership) -> None:
         # The controller balances leaders without regard to disk space, and asks again later.
@@ -118,6 +112,10 @@ class Leaderships:
         for number, target in self._successors({*self._view.down_nodes(), *self._full_nodes}).items():
             if number != METADATA_GROUP:
                 self.transfer_leadership(number, target)
+
+    def resign(self, number: int, done: Callable[[], None]) -> None:
+        """Transfer the leadership of Raft group `number` to the voter with the longest log."""
+        self.transfer_leadership(number, None, done)
 
     def transfer_leadership(
         self, number: int, target: int | None, done: Callable[[], None] = lambda: None

@@ -1,0 +1,119 @@
+"""Builds a node's coordinator shards and the services that they share."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from broker.app.cluster_membership import ClusterMembership
+from broker.app.environment import Environment
+from broker.app.transaction_services import TransactionServices
+from broker.config.broker_settings import BrokerSettings
+from broker.coordinator.expiry import Expiry
+from broker.coordinator.manager import ShardManager
+from broker.coordinator.producer_ids import ProducerIds
+from broker.coordinator.services import NodeServices
+from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.totals import ShardTotals
+from broker.replicas.changes import NodeChanges
+from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.metadata_barrier import MetadataBarrier
+from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.raft.term_tasks import TermTasks
+from broker.replicas.topics import RangeTopics
+from broker.replicas.view import RangesView
+from broker.security.access import AccessControl
+from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import next_iteration
+from txn.core.stats import TransactionStats
+from txn.store import MetaStore
+
+
+class CoordinatingNode(Protocol):
+    """What `Coordinators` needs from the `ClusterNode`."""
+
+    rpc: RpcEndpoint
+    access: AccessControl
+    settings: BrokerSettings
+    changes: NodeChanges
+    membership: ClusterMembership
+    metadata: MetadataGroup
+    metadata_barrier: MetadataBarrier
+    topics: RangeTopics
+    replica_manager: ReplicaManager
+    view: RangesView
+
+    @property
+    def has_caught_up(self) -> bool: ...
+
+    def cluster_id(self) -> str: ...
+
+
+class Coordinators:
+    """The transaction and group coordinators of one node. Implements `ShardHost`."""
+
+    def __init__(self, env: Environment, node: CoordinatingNode, stats: TransactionStats) -> None:
+        self._node = node
+        self._scheduler = scheduler = env.scheduler
+        self.shards = ShardManager(scheduler, node.replica_manager, node.view, self)
+        self.transactions = TransactionServices(
+            scheduler, node.rpc, node.topics, node.view, self.shards, node.metadata_barrier
+        )
+        self.producer_ids = ProducerIds(
+            scheduler,
+            node.rpc,
+            node.membership.controller_id,
+            max_per_owner=env.config.limits.producer_ids_per_principal,
+        )
+        self.expiry = Expiry(scheduler, node.settings, self.shards)
+        self._services = NodeServices(
+            settings=node.settings,
+            topics=node.topics,
+            cluster=node.view,
+            cluster_id=node.cluster_id,
+            topic_access=node.access.authorizer,
+            new_uuid=env.new_uuid,
+            rpc=node.rpc,
+            stats=stats,
+            metadata_barrier=node.metadata_barrier,
+            lacks_deletion=self._lacks_deletion,
+            totals=ShardTotals(self.shards),
+            producer_ids=self.producer_ids,
+            shard_of=self.shards.number_of,
+            shard_leader=node.view.shard_leader,
+            routes=self.transactions.exchange,
+        )
+
+    def _lacks_deletion(self) -> bool:
+        return self._node.membership.directory.deletion_lsn > self._node.topics.topics_lsn
+
+    def make_shard(
+        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
+    ) -> CoordinatorShard:
+        return CoordinatorShard(store, number, term, loss_term, tasks, self._services)
+
+    def loss_term(self, group: int, shard: int) -> int:
+        return self._node.view.loss_term(group, shard)
+
+    def metadata_index(self) -> int:
+        return self._node.metadata.replicated.applied_lsn
+
+    async def await_metadata(self, index: int) -> None:
+        while not self._node.has_caught_up:
+            await self._node.changes.wait()
+        # After an unsafe recovery, the metadata may never reach `index`.
+        if self.metadata_index() < index:
+            await self._node.metadata_barrier.catch_up()
+        # The watches must first deliver the records that were just applied.
+        await next_iteration(self._scheduler)
+
+    def on_load_ended(self) -> None:
+        self._node.changes.wake()
+
+    def reconfigure(self) -> None:
+        self.shards.reconfigure()
+        self.expiry.restart()
+
+    def close(self) -> None:
+        self.shards.close()
+        self.expiry.close()
+        self.transactions.close()

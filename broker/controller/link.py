@@ -1,0 +1,72 @@
+"""Connects the parts of a node to the controller, wherever it runs."""
+
+from __future__ import annotations
+
+from broker.controller.controller import Controller
+from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
+from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
+from broker.replicas.loads import Loads
+from broker.replicas.retention import log_starts
+from broker.replicas.view import Members
+from broker.tiering import records as remote_records
+from raftish.net.envelope import PeerMessage
+from raftish.net.rpc import Respond, RpcEndpoint
+from txn.store import MetaStore
+
+
+class ControllerLink:
+    """Sends messages to the controller and receives them for it. A node that is not the controller drops them.
+
+    Attributes:
+        local: The controller, while it runs on this node.
+    """
+
+    def __init__(self, rpc: RpcEndpoint, members: Members) -> None:
+        self.local: Controller | None = None
+        self._rpc = rpc
+        self._members = members
+        rpc.serve(ProducerIdsRequest, self._reserve_ids)
+        rpc.on(AdvanceLogStarts, self._advance_log_starts)
+        rpc.on(CommitManifest, self._commit_manifest)
+        rpc.on(ReplicaDropped, self._replica_dropped)
+
+    def send(self, message: PeerMessage) -> None:
+        """Send a message to the controller, if one is known. It may be lost."""
+        if (controller := self._members.controller_id()) is not None:
+            self._rpc.send(controller, message)
+
+    def local_store(self) -> MetaStore | None:
+        return self.local.store if self.local is not None else None
+
+    def local_loads(self) -> Loads | None:
+        return self.local.balancer.loads if self.local is not None else None
+
+    def reconcile(self) -> None:
+        """Let a local controller act on a change of the metadata, of a leader or of a node."""
+        if self.local is not None:
+            self.local.topics.reconcile()
+            self.local.layouts.reconcile()
+
+    def _reserve_ids(self, peer: int, request: ProducerIdsRequest, respond: Respond[ProducerIdBlock]) -> None:
+        if self.local is not None:
+            self.local.reserve_producer_ids(respond)
+        else:
+            respond(None)
+
+    def _advance_log_starts(self, peer: int, message: AdvanceLogStarts) -> None:
+        if self.local is not None:
+            log_starts.record(
+                self.local.store,
+                message.topic,
+                message.topic_id,
+                message.offsets,
+                local_only=message.local_only,
+            )
+
+    def _commit_manifest(self, peer: int, message: CommitManifest) -> None:
+        if self.local is not None:
+            remote_records.commit(self.local.store, message)
+
+    def _replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
+        if self.local is not None:
+            self.local.placement.moves.dropped(message.group, peer)
