@@ -11,7 +11,7 @@ This module is compiled where a C compiler exists (`wire.native`).
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Final
 
@@ -21,13 +21,23 @@ from typing_extensions import Buffer
 
 from wire.codec.header import ProtocolError, check_large_request, parse_request_header
 from wire.codec.oversized_records import MostBytes, OversizedRecords
-from wire.framing import LENGTH_SIZE, Allocate, FrameReader, LargeFrame, anonymous_memory, total_bytes
+from wire.framing import (
+    LARGE_FRAME_BYTES,
+    LENGTH_SIZE,
+    Allocate,
+    FrameReader,
+    LargeFrame,
+    anonymous_memory,
+    total_bytes,
+)
 
 __all__ = ("Connection", "ProtocolError", "Request", "RequestState")
 
 DEFAULT_MAX_FRAME_BYTES: Final = 100 * 1024 * 1024
 DEFAULT_MAX_PENDING_REQUESTS: Final = 256
 DEFAULT_PAUSE_BYTES: Final = 8 * 1024 * 1024
+REQUEST_OVERHEAD_BYTES: Final = 512
+"""The memory of a pending request beside its bytes."""
 
 _NO_BODY: Final = memoryview(b"")
 
@@ -64,6 +74,8 @@ class Request(Struct, eq=False):
     """The size on the wire: length field, header and body."""
     state: RequestState = _WAITING
     answer: Sequence[Buffer] = ()
+    held_bytes: int = 0
+    """The request's part of `Connection.held_bytes`."""
 
     def release_body(self) -> None:
         """Drop the body once it is decoded, so that a long poll does not keep the receive buffer alive."""
@@ -92,6 +104,11 @@ class Connection:
     _resume_pending: cython.longlong
     _pause_bytes: cython.longlong
     _resume_bytes: cython.longlong
+    _watcher: Callable[[], None] | None
+    _watched_from_bytes: cython.longlong
+    _held_bytes: cython.longlong
+    _was_above: cython.bint
+    _is_blocked: cython.bint
 
     def __init__(
         self,
@@ -125,6 +142,46 @@ class Connection:
         self._resume_pending = max_pending_requests // 2
         self._pause_bytes = pause_bytes
         self._resume_bytes = pause_bytes // 2 if resume_bytes is None else resume_bytes
+        self._held_bytes = 0
+        self.watch_memory(0, None)
+
+    def watch_memory(self, from_bytes: int, watcher: Callable[[], None] | None) -> None:
+        """Call `watcher` after each change while `held_bytes` plus `announced_bytes` is or was above `from_bytes`."""
+        self._watcher = watcher
+        self._watched_from_bytes = from_bytes
+        self._was_above = self._is_blocked = False
+
+    def set_blocked(self, is_blocked: bool) -> None:
+        """Make `should_pause` true, whatever this connection holds, or end that."""
+        self._is_blocked = is_blocked
+
+    def retain(self, request: Request, size_bytes: int) -> None:
+        """Add memory that a waiting request's handler holds to `held_bytes`, until its response is released."""
+        request.held_bytes += size_bytes
+        self._held_bytes += size_bytes
+        self._report()
+
+    @cython.cfunc
+    def _report(self) -> None:
+        was_above = self._was_above
+        self._was_above = self.held_bytes + self._reader.announced_bytes > self._watched_from_bytes
+        if self._watcher is not None and (was_above or self._was_above):
+            self._watcher()
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of unsent responses, and of the pending requests that arrived during `watch_memory`."""
+        return self._held_bytes + self._answer_bytes
+
+    @property
+    def announced_bytes(self) -> int:
+        """See `FrameReader.announced_bytes`."""
+        return self._reader.announced_bytes
+
+    @property
+    def received_requests(self) -> int:
+        """The number of requests that have arrived in full."""
+        return self._next_correlation
 
     def limit_frames(self, max_frame_bytes: int) -> None:
         """Change the size limit for later requests."""
@@ -161,6 +218,7 @@ class Connection:
         return (
             self._request_bytes + self._answer_bytes > self._pause_bytes
             or len(self._pending) >= self._max_pending
+            or self._is_blocked
         )
 
     @property
@@ -168,6 +226,7 @@ class Connection:
         return (
             self._request_bytes + self._answer_bytes <= self._resume_bytes
             and len(self._pending) <= self._resume_pending
+            and not self._is_blocked
         )
 
     def receive(self, data: Buffer) -> list[Request]:
@@ -197,8 +256,9 @@ class Connection:
         return self._taken(self._reader.pass_over(size))
 
     def drop(self) -> None:
-        """Release the unfinished request, because the connection has ended."""
+        """Release all requests and responses, because the connection has ended."""
         self._reader.drop()
+        self._pending.clear()
         self._oversized = None
 
     @cython.cfunc
@@ -229,6 +289,13 @@ class Connection:
             self._request_bytes += size_bytes
             self._pending.append(request)
             requests.append(request)
+            if self._watcher is not None:
+                request.held_bytes = REQUEST_OVERHEAD_BYTES + (
+                    size_bytes if len(frame) <= LARGE_FRAME_BYTES else 0
+                )
+                self._held_bytes += request.held_bytes
+        if self._watcher is not None:
+            self._report()
         return requests
 
     def complete(self, request: Request, buffers: Sequence[Buffer] | None) -> list[Buffer]:
@@ -252,15 +319,16 @@ class Connection:
             self._answer_bytes += total_bytes(buffers)
         request.body = _NO_BODY
         request.state = _COMPLETED
-        if place:
-            return []
         out: list[Buffer] = []
         while pending and pending[0].state is _COMPLETED:
             first = pending.popleft()
             self._request_bytes -= first.size_bytes
+            self._held_bytes -= first.held_bytes
             out.extend(first.answer)
             first.answer = ()
             first.state = _SENT
+        if self._watcher is not None:
+            self._report()
         return out
 
     def note_written(self, size_bytes: cython.longlong) -> None:
@@ -268,3 +336,5 @@ class Connection:
         if not 0 <= size_bytes <= self._answer_bytes:
             raise ValueError(f"{size_bytes} bytes written of {self._answer_bytes} handed out")
         self._answer_bytes -= size_bytes
+        if self._watcher is not None:
+            self._report()

@@ -80,6 +80,11 @@ class FrameReader:
         return len(self._prefix) + (0 if kept is None else len(kept))
 
     @property
+    def announced_bytes(self) -> int:
+        """The length of the unfinished frame. It is 0 for a large frame, whose memory `allocate` accounts for."""
+        return 0 if self._frame is None else self._length
+
+    @property
     def large(self) -> LargeFrame | None:
         """The large frame that is arriving."""
         return self._large

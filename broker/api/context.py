@@ -14,6 +14,7 @@ from broker.controller.controller import Controller
 from broker.health.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
+from broker.net.tenants import Tenants
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.participants import RangeParticipants
@@ -39,6 +40,7 @@ class NodeContext(Protocol):
     fetch_sessions: FetchSessionCache
     tiering: Tiering
     access: AccessControl
+    tenants: Tenants
     monitor: Monitor
 
     @property

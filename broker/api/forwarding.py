@@ -40,7 +40,7 @@ def forward(relay: Relay, call: Call, request: Any) -> Steps[None]:
         )
     frame = (yield from call.in_worker(encode)) if call.size_bytes > INLINE_REQUEST_BYTES else encode()
     # The connection's next request waits too. It would take another tunnel, and could overtake this one.
-    answer = yield from result_of(partial(relay.ask, frame))
+    answer = yield from result_of(partial(call.through_tunnel, partial(relay.ask, frame)))
     if answer is None:
         call.disconnect("the cluster has no leader at the moment")
     else:

@@ -73,7 +73,7 @@ class ClusterNode:
         """The address that clients use for this node. Set once the listener is bound."""
         self.other_listeners: dict[str, Address] = {}
         """The advertised addresses of the additional listeners, by name."""
-        self.access = AccessControl(config.security, scheduler)
+        self.access = AccessControl(config, scheduler)
         self.tasks = TaskScope()
         self._followed_settings = FollowedSettings(config, self._reconfigured)
         self.settings = self._followed_settings.settings
@@ -146,7 +146,7 @@ class ClusterNode:
             self.transactions.read_barrier,
             access=self.access,
             monitor=self.monitor,
-            fetch_sessions=FetchSessionCache(scheduler, config, env.new_uuid),
+            fetch_sessions=FetchSessionCache(scheduler, self.access.ledger, env.new_uuid),
             tiering=self.tiering,
             producer_ids=self._coordinators.producer_ids,
             shards=self.shards,

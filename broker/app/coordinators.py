@@ -58,12 +58,7 @@ class Coordinators:
         self.transactions = TransactionServices(
             scheduler, node.rpc, node.topics, node.view, self.shards, node.metadata_barrier
         )
-        self.producer_ids = ProducerIds(
-            scheduler,
-            node.rpc,
-            node.membership.controller_id,
-            max_per_owner=env.config.limits.producer_ids_per_principal,
-        )
+        self.producer_ids = ProducerIds(node.rpc, node.membership.controller_id, node.access.ledger)
         self.expiry = Expiry(scheduler, node.settings, self.shards)
         self._services = NodeServices(
             settings=node.settings,

@@ -39,6 +39,7 @@ from broker.net.call import Call, OpenCalls, Steps, stepwise
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.gate import Handler
 from broker.net.read_ahead import Budget
+from broker.net.tenants import Tenants
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.participants import RangeParticipants, Unjoined
@@ -91,6 +92,7 @@ class RequestRouter:
         self.fetch_sessions = fetch_sessions
         self.tiering = tiering
         self.access = access
+        self.tenants = Tenants(scheduler, access)
         self.settings = settings
         self.scheduler = scheduler
         self.topics = topics

@@ -27,16 +27,26 @@ DEFAULT_ADMIN_LISTEN = "127.0.0.1:9644"
 class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """The `[limits]` table. Everything that can grow has a limit, at which clients get a Kafka error."""
 
+    tenant_share_percent: Annotated[int, Meta(ge=1, le=100)] = 25
+    """How much of each shared limit one principal may hold, unless it is a super user or has a share of its own."""
+    reserve_percent: Annotated[int, Meta(ge=0, le=99)] = 10
+    """How much of each shared limit only super users may take."""
     connections: Positive = 4_000
     """Client connections per node. Further ones are closed."""
     connections_per_address: Positive = 4_000
-    """Client connections per node from one IP address."""
+    """Client connections per node from one IP address. Super users may exceed it."""
     unauthenticated_connections_per_address: Positive = 256
-    """Connections from one address that have not finished the TLS handshake and the login."""
+    """Connections from one address that have not finished the TLS handshake and the login. A further one closes
+    the oldest."""
+    connection_idle_ms: Positive = 600_000
+    """A connection is closed if it has had no request in progress for this long, like `connections.max.idle.ms`."""
+    request_arrival_ms: Positive = 60_000
+    """A connection is closed if one request has been arriving for this long."""
     request_bytes: Positive = 100 * MIB
     """The size of one request. A larger one closes its connection."""
-    large_requests_bytes: Positive = 1024 * MIB
-    """The total size of all requests above 4 MiB that are arriving or being handled. Further ones are refused."""
+    buffered_bytes: Positive = 512 * MIB
+    """The memory for the requests and unsent responses of tenants, and for anybody's requests above 4 MiB. A connection
+    that would exceed it is closed."""
     connection_queued_bytes: Positive = 16 * MIB
     """Received requests plus unsent responses, per connection. Above this, the socket is not read."""
     connection_pending_requests: Positive = 1_000
@@ -61,7 +71,7 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     open_transactions_per_principal: Positive = 5_000
     """Open transactions of one authenticated principal that one node coordinates."""
     producer_ids_per_principal: Positive = 100_000
-    """New producer ids per hour that one node gives to one authenticated principal."""
+    """New producer ids per hour that one node gives to one tenant."""
     transactional_ids: Positive = 1_000_000
     """Transactional ids that one node coordinates and that have not expired."""
     sinks: Positive = 100_000

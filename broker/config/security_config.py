@@ -12,6 +12,7 @@ SecurityProtocol = Literal["PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL"]
 Mechanism = Literal["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN", "OAUTHBEARER"]
 Mechanisms = Annotated[tuple[Mechanism, ...], Meta(min_length=1)]
 ClientAuth = Literal["none", "requested", "required"]
+QuotaName = Literal["producer_byte_rate", "consumer_byte_rate", "request_percentage"]
 _Positive = Annotated[int, Meta(ge=1)]
 _NotNegative = Annotated[int, Meta(ge=0)]
 _Text = Annotated[str, Meta(min_length=1)]
@@ -99,6 +100,9 @@ class SecurityConfig(Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Principals, such as `User:admin`, that ACLs do not apply to."""
     initial_users: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     """Salted credentials from `sealog user hash`. They apply until the user is changed or deleted through the API."""
+    default_quotas: dict[QuotaName, Annotated[float, Meta(gt=0)]] = msgspec.field(default_factory=dict)
+    """Each user's `producer_byte_rate`, `consumer_byte_rate` and `request_percentage` where no stored quota applies.
+    Super users are exempt."""
     authentication_timeout_ms: _Positive = 10_000
     """A connection is closed if it has not finished the TLS handshake and the login in this time."""
     failed_login_delay_ms: _NotNegative = 100

@@ -6,17 +6,16 @@ stopped node has not used are skipped.
 
 from __future__ import annotations
 
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
 from raftish.net.rpc import Retry, RpcEndpoint
-from storage.io.clock import Scheduler
 from txn.core.id_blocks import BLOCK_SIZE
+from txn.ledger import Ledger, Resource
 from wire.errors import ErrorCode, KafkaError
 
-WINDOW_MS: Final = 3_600_000
 _RETRY: Final = Retry(first_ms=50, max_ms=400, max_attempts=12)
 
 
@@ -25,26 +24,20 @@ class ProducerIds:
 
     Args:
         controller: Returns the controller's node id, or None if it is unknown.
-        max_per_owner: How many ids one authenticated principal may get from this node in an hour.
     """
 
     def __init__(
         self,
-        scheduler: Scheduler,
         rpc: RpcEndpoint,
         controller: Callable[[], int | None],
-        *,
-        max_per_owner: int,
+        ledger: Ledger,
     ) -> None:
-        self._scheduler = scheduler
         self._rpc = rpc
         self._controller = controller
-        self._max_per_owner = max_per_owner
+        self._ledger = ledger
         self._blocks: deque[range] = deque()
         self._is_requesting = False
         self._waiting: list[Callable[[KafkaError | None], None]] = []
-        self._taken: Counter[str] = Counter()
-        self._window_ends_ms = 0
 
     @property
     def is_available(self) -> bool:
@@ -55,26 +48,16 @@ class ProducerIds:
         self._request()
 
     def take(self, owner: str) -> int:
-        if owner:  # clients that did not authenticate cannot be told apart
-            self._charge(owner)
+        if self._ledger.is_tenant(owner):
+            if reason := self._ledger.spending_refusal(Resource.PRODUCER_IDS, owner):
+                raise KafkaError(ErrorCode.policy_violation, f"{reason} per hour; reuse producers")
+            self._ledger.spend(Resource.PRODUCER_IDS, owner, 1)
         block = self._blocks.popleft()
         if len(block) > 1:
             self._blocks.appendleft(block[1:])
         if sum(map(len, self._blocks)) < BLOCK_SIZE // 2:
             self._request()
         return block[0]
-
-    def _charge(self, owner: str) -> None:
-        now_ms = self._scheduler.monotonic_ms()
-        if now_ms >= self._window_ends_ms:
-            self._taken.clear()
-            self._window_ends_ms = now_ms + WINDOW_MS
-        if self._taken[owner] >= self._max_per_owner:
-            raise KafkaError(
-                ErrorCode.policy_violation,
-                f"{owner} has had its limit of {self._max_per_owner} new producer ids this hour; reuse producers",
-            )
-        self._taken[owner] += 1
 
     def _request(self) -> None:
         if not self._is_requesting:

@@ -20,8 +20,9 @@ from msgspec import Struct, field
 from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
-from broker.net.pacing import BUDGET_US, Pacer, Step
+from broker.net.pacing import Pacer, Step
 from broker.net.read_ahead import ReadAhead
+from broker.net.tenants import Tenant
 from broker.security.caller import Caller
 from broker.security.login import Login
 from broker.security.visibility import UNRESTRICTED, Visibility
@@ -30,7 +31,7 @@ from wire import codec
 from wire.admin import private_api
 from wire.admin.private_answer import Answer
 from wire.errors import KafkaError
-from wire.records.cost import Meter, TooExpensiveError
+from wire.records.cost import BUDGET_US, Meter, TooExpensiveError
 
 T = TypeVar("T")
 Context = TypeVar("Context")
@@ -48,6 +49,9 @@ Rewrite = Callable[["Call", Sequence[Buffer]], Steps[Sequence[Buffer]]]
 
 ENTITY_COST_US: Final = 12
 """Looking up, building and encoding one nested message of a response."""
+ENTITY_BYTES: Final = 256
+"""The memory of one nested message of a request or a response."""
+_RETAINED_AT_ONCE: Final = 128
 INLINE_RESPONSE_ENTITIES: Final = 1_000
 """A response with more nested messages than this is encoded in a worker thread."""
 
@@ -80,6 +84,8 @@ class Call(Struct, eq=False):
     """The counters of this request's API. A handler that uses `answer_raw` counts its error codes itself."""
     login: Login | None = None
     """The connection's SASL state; None if its listener does not use SASL."""
+    tenant: Tenant | None = None
+    """None if the caller is exempt from shares."""
     started_s: float = field(default_factory=stopwatch)
     visibility: Visibility = UNRESTRICTED
     """Which names the caller may see. For handlers that report on the whole node or cluster."""
@@ -92,10 +98,16 @@ class Call(Struct, eq=False):
     """Set by a handler whose wait the client can make arbitrarily long."""
     refused_producers: dict[tuple[int, int], KafkaError] = {}
     """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
+    _built: int = 0
+    """The nested messages of the response so far."""
 
     @property
     def client_host(self) -> str:
         return self.caller.host
+
+    def retain(self, size_bytes: int) -> None:
+        """Charge a tenant for memory that the handler holds while it pauses. At the limit, the call is abandoned."""
+        self._pacer.retain(self, size_bytes)
 
     # Pausing.
 
@@ -109,8 +121,12 @@ class Call(Struct, eq=False):
 
     def run(self, steps: Steps[None]) -> None:
         """Run `steps`, pausing whenever they wait or the connection has used its budget."""
-        meter = self.meter
+        meter, tenant = self.meter, self.tenant
+        # A tenant's work is measured too, because a hostile request can cost far more than its estimate.
+        began_ms = tenant.access.stopwatch_ms() - meter.spent_us / 1_000 if tenant is not None else 0
         for step in steps:
+            if tenant is not None:
+                meter.spent_us = max(meter.spent_us, int((tenant.access.stopwatch_ms() - began_ms) * 1_000))
             if isinstance(step, int):
                 meter.spent_us += step
                 if meter.spent_us < BUDGET_US:
@@ -121,6 +137,16 @@ class Call(Struct, eq=False):
                 self.hold()
                 step(partial(self.release, partial(self.run, steps)))
             return
+        if tenant is not None:
+            meter.spent_us = max(meter.spent_us, int((tenant.access.stopwatch_ms() - began_ms) * 1_000))
+
+    def through_tunnel(self, send: Callable[[Callable[[T], None]], None], done: Callable[[T], None]) -> None:
+        """Call `send(done)` as soon as the caller may have another request on its way to the controller."""
+        tenant = self._pacer.tenant
+        if tenant is None:
+            send(done)
+        else:
+            tenant.tunnels.run(self._pacer, send, done)
 
     def compute(self, work: Callable[[Meter | None], T]) -> Steps[T]:
         """Return `work(meter)`, or, if that raises `TooExpensiveError`, `work(None)` from a worker thread."""
@@ -139,7 +165,12 @@ class Call(Struct, eq=False):
                 outcomes.append(outcome)
                 resume()
 
-            self._pacer.offload(partial(_error_as_result, work), done)
+            pacer, job = self._pacer, partial(_error_as_result, work)
+            if pacer.tenant is None:
+                pacer.offload(job, done)
+            elif not self.abandoned:
+                timed_job, charge = pacer.tenant.timed(self.client_id, job, done)
+                pacer.tenant.workers.run(pacer, partial(pacer.offload, timed_job), charge)
 
         yield start
         result = [outcomes.pop()()]
@@ -204,6 +235,9 @@ class Call(Struct, eq=False):
                         entities += 1 + (yield from self._consume(item))
                     if item is not None:
                         items.append(item)
+                        self._built += 1
+                        if not self._built % _RETAINED_AT_ONCE:
+                            self.retain(_RETAINED_AT_ONCE * ENTITY_BYTES)
                     yield 2 if item is None else ENTITY_COST_US
         return entities
 

@@ -64,9 +64,9 @@ class FetchSession:
             taken over by a later fetch.
     """
 
-    def __init__(self, session_id: int, principal: str, uses_topic_ids: bool, now_ms: int) -> None:
+    def __init__(self, session_id: int, owner: str, uses_topic_ids: bool, now_ms: int) -> None:
         self.id = session_id
-        self.principal = principal
+        self.owner = owner
         self.uses_topic_ids = uses_topic_ids
         self.created_ms = self.used_ms = self._rechecked_ms = now_ms
         self.epoch = 1

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 from uuid import UUID
 
-from broker.config.broker_config import BrokerConfig
 from broker.net.call import Call, Steps
 from broker.net.fetch_session import FetchSession
 from storage.io.clock import Scheduler
+from txn.ledger import Ledger, Resource
 from wire.apis import MAX_ITEMS
 from wire.codec.fetch_codec import FIRST_WITH_TOPIC_ID
 from wire.errors import ErrorCode, KafkaError
@@ -22,27 +22,28 @@ FINAL_EPOCH, INITIAL_EPOCH = -1, 0
 EVICTION_MS: Final = 120_000
 """As in Kafka: a session can be evicted if it is unused for this long, or has been in use for this long."""
 _MAX_NAME_CHARS: Final = 249
+_SESSIONS, _PARTITIONS = Resource.FETCH_SESSIONS, Resource.FETCH_SESSION_PARTITIONS
 
 
 class FetchSessionCache:
     """A consumer that gets no session, or loses it, falls back to full fetches.
 
     Args:
-        config: Gives the limits for the number of sessions, and of the partitions in them.
+        ledger: Limits the number of sessions, and of the partitions in them.
         new_uuid: The source of session ids, which must not repeat after a restart.
-
-    Attributes:
-        partitions: The number of partitions in all sessions.
     """
 
-    def __init__(self, scheduler: Scheduler, config: BrokerConfig, new_uuid: Callable[[], UUID]) -> None:
+    def __init__(self, scheduler: Scheduler, ledger: Ledger, new_uuid: Callable[[], UUID]) -> None:
         self._scheduler = scheduler
-        self._slots = config.max_incremental_fetch_session_cache_slots
-        self._max_partitions = config.limits.fetch_session_partitions
+        self._ledger = ledger
         self._new_uuid = new_uuid
         self._sessions: OrderedDict[int, FetchSession] = OrderedDict()
         """By id, the least recently used first."""
-        self.partitions = 0
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions in all sessions."""
+        return self._ledger.total(_PARTITIONS)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -59,7 +60,7 @@ class FetchSessionCache:
         """
         by_id = call.version >= FIRST_WITH_TOPIC_ID
         session = self._sessions.get(request.session_id)
-        if session is not None and session.principal != call.caller.principal:
+        if session is not None and session.owner != call.caller.owner:
             session = None
         # No topic has such a name, and keeping it would take memory that the partition limit does not count.
         is_oversized = not by_id and any(len(topic.topic) > _MAX_NAME_CHARS for topic in request.topics)
@@ -92,38 +93,56 @@ class FetchSessionCache:
             return None
         return session, epoch
 
+    def evict(self, owner: str) -> int:
+        """Close all sessions of an owner, and return their number."""
+        sessions = self._of(owner)
+        for session in sessions:
+            self._close(session)
+        return len(sessions)
+
+    def _of(self, owner: str) -> list[FetchSession]:
+        return [one for one in self._sessions.values() if one.owner == owner]
+
     def _create(self, call: Call, size: int, by_id: bool) -> FetchSession | None:
-        if size > self._max_partitions:
+        ledger, owner = self._ledger, call.caller.owner
+        if size > ledger.limit(_PARTITIONS) or not ledger.limit(_SESSIONS):
             return None
         now_ms = self._scheduler.monotonic_ms()
-        while len(self._sessions) >= self._slots or self.partitions + size > self._max_partitions:
+        needs = (_SESSIONS, owner, 1), (_PARTITIONS, owner, size)
+        while lacking := [need for need in needs if ledger.room(*need[:2]) < need[2]]:
             call.meter.spent_us += len(self._sessions) // 8
-            victim = self._victim(size, now_ms)
+            is_at_share = any(ledger.exceeds_share(*need) for need in lacking)
+            victim = _victim(self._of(owner) if is_at_share else self._sessions.values(), size, now_ms)
             if victim is None:
+                ledger.refusal(*lacking[0])
                 return None
             self._close(victim)
         session_id = NO_SESSION
         while session_id == NO_SESSION or session_id in self._sessions:
             session_id = self._new_uuid().int & 0x7FFF_FFFF
-        session = self._sessions[session_id] = FetchSession(session_id, call.caller.principal, by_id, now_ms)
+        session = self._sessions[session_id] = FetchSession(session_id, owner, by_id, now_ms)
+        ledger.charge(_SESSIONS, owner, 1)
         return session
 
-    def _victim(self, size: int, now_ms: int) -> FetchSession | None:
-        """Return the session that must make room for a new one of `size` partitions, if any."""
-        oldest = next(iter(self._sessions.values()), None)
-        if oldest is None or now_ms - oldest.used_ms > EVICTION_MS:
-            return oldest
-        mature = (one for one in self._sessions.values() if one.used_ms - one.created_ms > EVICTION_MS)
-        smallest = min(mature, key=len, default=None)
-        return smallest if smallest is not None and len(smallest) < size else None
-
     def _resize(self, session: FetchSession, change: int) -> None:
-        self.partitions += change
+        refusal = self._ledger.refusal(_PARTITIONS, session.owner, change)
+        self._ledger.charge(_PARTITIONS, session.owner, change)
         # The second limit is that of a full fetch.
-        if self.partitions > self._max_partitions or len(session) > MAX_ITEMS:
+        if refusal or len(session) > MAX_ITEMS:
             self._close(session)
 
     def _close(self, session: FetchSession) -> None:
         del self._sessions[session.id]
-        self.partitions -= len(session)
+        self._ledger.charge(_SESSIONS, session.owner, -1)
+        self._ledger.charge(_PARTITIONS, session.owner, -len(session))
         session.close()
+
+
+def _victim(sessions: Collection[FetchSession], size: int, now_ms: int) -> FetchSession | None:
+    """Return the session that must make room for a new one of `size` partitions, if any."""
+    oldest = next(iter(sessions), None)
+    if oldest is None or now_ms - oldest.used_ms > EVICTION_MS:
+        return oldest
+    mature = (one for one in sessions if one.used_ms - one.created_ms > EVICTION_MS)
+    smallest = min(mature, key=len, default=None)
+    return smallest if smallest is not None and len(smallest) < size else None

@@ -18,6 +18,7 @@ NO_CONTROLLER_WAIT_S: Final = 0.5
 """How long a request waits while no controller is known."""
 CONNECT_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.05
+MAX_IDLE_TUNNELS: Final = 16
 MAX_ANSWER_BYTES: Final = 256 << 20
 
 Tunnel = tuple[asyncio.StreamReader, asyncio.StreamWriter]
@@ -55,7 +56,7 @@ class LeaderRelay:
                 writer.write(frame)
                 answer = await self._while_it_leads(node, _read_answer(reader))
             finally:
-                if answer is not None:
+                if answer is not None and len(self._idle) < MAX_IDLE_TUNNELS:
                     self._idle.append((node, reader, writer))
                 else:
                     writer.close()

@@ -16,6 +16,7 @@ from typing_extensions import Buffer
 from broker.config.broker_config import BrokerConfig
 from broker.groups.consumer.topics import TopicSource
 from broker.net.call import Call, Steps
+from broker.net.tenants import Tenants
 from broker.security.access import AccessControl
 from broker.security.audit import MAX_TEXT_CHARS, AuditBudgetExceeded, loggable
 from broker.security.permissions import Rule, screen
@@ -53,6 +54,7 @@ class RequestTarget(Protocol):
 
     scheduler: Scheduler
     access: AccessControl
+    tenants: Tenants
     handlers: dict[int, Handler]
     permissions: Mapping[int, Rule]
     """These two are by API key, from the API table."""

@@ -1,7 +1,7 @@
-"""Allocates the memory of large requests within a node-wide limit, and frees it gradually.
+"""Allocates the memory of large requests within the ledger's limits, and frees it gradually.
 
 Unmapping 100 MB at once would block the event loop for 10 to 20 ms, so memory is released in pieces with pauses.
-The limit covers requests that are arriving and those being handled. A request that would exceed it is refused.
+The charge covers requests that are arriving and those being handled. A request that does not fit is refused.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import mmap
 from collections.abc import Callable
 from typing import Any, Final
 
+from txn.ledger import Ledger, Resource
 from wire.framing import FrameError
 
 PIECE_BYTES: Final = 1 << 20
@@ -21,6 +22,7 @@ class _Memory(mmap.mmap):
     """A mapping that returns to its pool when the last view of it is dropped."""
 
     pool: LargeRequests | None = None
+    owner = ""
 
     def __del__(self) -> None:
         if self.pool is not None:
@@ -35,35 +37,31 @@ class LargeRequests:
         self,
         call_soon_threadsafe: Callable[..., Any],
         call_later: Callable[[float, Callable[[], None]], Any],
-        limit_bytes: int,
+        ledger: Ledger,
     ) -> None:
         """`call_later` takes its delay in milliseconds."""
         self._call_soon = call_soon_threadsafe
         self._call_later = call_later
-        self._limit_bytes = limit_bytes
-        self.held_bytes = 0
+        self._ledger = ledger
 
-    def allocate(self, size_bytes: int) -> memoryview:
+    def allocate(self, size_bytes: int, owner: str = "") -> memoryview:
         """Allocate a buffer for a large request. Raises FrameError at the limit."""
-        if self.held_bytes + size_bytes > self._limit_bytes:
-            raise FrameError(
-                f"a request of {size_bytes} bytes does not fit: large requests hold {self.held_bytes} bytes, "
-                f"the limit is {self._limit_bytes}"
-            )
+        if reason := self._ledger.refusal(Resource.BUFFERED_BYTES, owner, size_bytes):
+            raise FrameError(f"a request of {size_bytes} bytes does not fit: {reason}")
         memory = _Memory(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        memory.pool = self
-        self.held_bytes += size_bytes
+        memory.pool, memory.owner = self, owner
+        self._ledger.charge(Resource.BUFFERED_BYTES, owner, size_bytes)
         return memoryview(memory)
 
-    def released(self, memory: mmap.mmap) -> None:
+    def released(self, memory: _Memory) -> None:
         """Start freeing `memory`. Runs in the thread that dropped the last view."""
         with contextlib.suppress(RuntimeError):  # The loop is closed because the process is exiting.
             self._call_soon(self._give_back, memory, 0)
 
-    def _give_back(self, memory: mmap.mmap, start: int) -> None:
+    def _give_back(self, memory: _Memory, start: int) -> None:
         size = min(PIECE_BYTES, len(memory) - start)
         memory.madvise(mmap.MADV_DONTNEED, start, size)
-        self.held_bytes -= size
+        self._ledger.charge(Resource.BUFFERED_BYTES, memory.owner, -size)
         if start + size < len(memory):
             self._call_later(REST_MS, lambda: self._give_back(memory, start + size))
         else:

@@ -1,4 +1,4 @@
-"""Limits how much of one event-loop iteration a connection may use.
+"""Limits how much of one event-loop iteration a connection, or all connections of a tenant, may use.
 
 Work is accounted in estimated microseconds (`wire.records.cost.Meter`), not measured with a clock, so the same
 requests are cut into the same steps in every run. See docs/internals/request-fairness.md.
@@ -8,13 +8,11 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Hashable
-from typing import Any, Final
+from typing import Any
 
+from broker.net.tenants import Tenant
 from storage.io.clock import Scheduler
-from wire.records.cost import Meter
-
-BUDGET_US: Final = 5_000
-"""A connection that has used this much waits for the next event-loop iteration."""
+from wire.records.cost import BUDGET_US, Meter
 
 Step = Callable[[], None]
 Offload = Callable[[Callable[[], Any], Callable[[Callable[[], Any]], None]], None]
@@ -48,6 +46,14 @@ class Pacer:
         self._on_progress: Callable[[], None] | None = on_progress
         self._ready: deque[tuple[Hashable, Step]] = deque()
         self._is_scheduled = False
+        self.tenant: Tenant | None = None
+        self.retain: Callable[[Any, int], None] = lambda _request, _size_bytes: None
+        """See `Call.retain`."""
+
+    def set_tenant(self, tenant: Tenant | None) -> None:
+        """Use a tenant's budget from now on, or with None a budget of this connection's own."""
+        self.tenant = tenant
+        self.meter = Meter() if tenant is None else tenant.meter
 
     def release(self, request: Hashable, step: Step) -> None:
         """Continue a paused request with `step`, in a later iteration."""
@@ -59,17 +65,21 @@ class Pacer:
         """Renew the budget in the next iteration and continue the connection's work."""
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._scheduler.call_soon(self._continue)
+            (self.tenant or self._scheduler).call_soon(self._continue)
 
     def close(self) -> None:
         """Drop the paused requests: the connection is gone."""
         self._on_progress = None
         self._ready.clear()
         self.held.clear()
+        if self.tenant is not None:
+            self.tenant.workers.cancel(self)
+            self.tenant.tunnels.cancel(self)
 
     def _continue(self) -> None:
         self._is_scheduled = False
-        self.meter.spent_us = 0
+        if self.tenant is None:
+            self.meter.spent_us = 0
         for _ in range(len(self._ready)):
             if not self._ready or self.meter.spent_us >= BUDGET_US:
                 break

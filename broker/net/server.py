@@ -1,4 +1,4 @@
-"""The sockets: asyncio transports around `Session`s, with TLS, the login deadline and connection limits."""
+"""The sockets: asyncio transports around `Session`s, with TLS, timeouts and connection limits."""
 
 from __future__ import annotations
 
@@ -11,10 +11,12 @@ import ssl
 import sys
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, cast
 
 from typing_extensions import Buffer
 
+from broker.config.broker_config import Limits
 from broker.monitoring.requests import ApiStats
 from broker.net.connection_limits import ConnectionLimits
 from broker.net.gate import RequestTarget
@@ -22,11 +24,15 @@ from broker.net.large_reading import LargeReading
 from broker.net.large_requests import LargeRequests
 from broker.net.listener import ListenerSecurity
 from broker.net.session import Session, Transport
+from broker.net.tenants import FREE_BYTES
 from broker.net.tls_stream import TlsStream
 from broker.net.workers import Workers
 from broker.security.caller import ANONYMOUS, Caller, normalize_host
+from broker.security.shares import NOT_LOGGED_IN
 from storage.io.clock import Timer
-from wire.framing import FrameError, total_bytes
+from txn.ledger import Resource
+from wire.framing import total_bytes
+from wire.records.cost import BUDGET_US
 
 log = logging.getLogger("sealog")
 
@@ -42,10 +48,11 @@ DISCARD_FROM_BYTES = 64 << 10
 DISCARD_AT_ONCE_BYTES = 256 << 10
 CAN_DISCARD = sys.platform == "linux"
 """Only Linux supports MSG_TRUNC on TCP sockets."""
-LATE_MS = 30_000
-"""When the memory for large requests is exhausted, a request that has been arriving for longer than this is
-dropped. Its client has timed out by then (Kafka's request.timeout.ms).
-"""
+TIMEOUT_CHECK_MS = 5_000
+HANDSHAKE_COST_US = 1_000
+READ_BYTES_PER_US = 256
+SMALL_READ_BYTES = 1 << 10
+"""A tenant's larger reads are decrypted and parsed only within its budget."""
 KEPT_DESCRIPTORS = 32
 
 
@@ -110,6 +117,22 @@ class ClientProtocol(asyncio.Protocol):
         self._wanted = True
         """Whether the session wants more input."""
         self.session: Session
+        self._progress: tuple[int, bool] | None = None
+        self._stalled_ms = 0
+
+    def check_timeouts(self, limits: Limits, elapsed_ms: int) -> None:
+        """Close the connection if it is idle, or does not finish a request. Polling keeps timers off requests."""
+        session = self.session
+        is_arriving = session.arriving_bytes > 0
+        # While it serves a request, the broker may be the one that does not read.
+        is_excused = session.is_serving and (not is_arriving or session.is_busy or not self._wanted)
+        progress = None if is_excused else (session.received_requests, is_arriving)
+        self._stalled_ms = self._stalled_ms + elapsed_ms if progress and progress == self._progress else 0
+        self._progress = progress
+        if is_arriving and self._stalled_ms >= limits.request_arrival_ms:
+            session.close(f"a request has been arriving for {self._stalled_ms} ms")
+        elif self._stalled_ms >= limits.connection_idle_ms:
+            session.close(f"idle for {self._stalled_ms} ms")
 
     # Called by asyncio.
 
@@ -122,13 +145,17 @@ class ClientProtocol(asyncio.Protocol):
         security = self._security
         caller = Caller(ANONYMOUS, host, security.listener.name) if security is not None else None
         self.session = self._server.open_session(self, host, caller=caller, from_peer=self._from_peer)
-        is_secured = security is not None and security.listener.protocol != "PLAINTEXT"
-        self._server.clients.add(self, is_authenticated=not is_secured)
-        if security is not None and is_secured and not self.session.closed:
+        self._server.add(self)
+        if self.session.closed:
+            return
+        if security is not None and security.listener.protocol != "PLAINTEXT":
             self._secure(security)
+        else:
+            self._authenticated()
 
     def _secure(self, security: ListenerSecurity) -> None:
         node = self._server.node
+        self.session.set_owner(NOT_LOGGED_IN)
         timeout_ms = node.config.security.authentication_timeout_ms
         self._deadline = node.scheduler.call_later(timeout_ms, self.disconnect, "not authenticated in time")
         if security.listener.mechanisms:
@@ -139,7 +166,10 @@ class ClientProtocol(asyncio.Protocol):
             self._tls = TlsStream(security.tls.current())
 
     def _authenticated(self) -> None:
-        self._server.clients.authenticated(self)
+        if self.session.tenant is not None:
+            # The transport reports that it has drained only after it was above this mark.
+            self._transport.set_write_buffer_limits(high=FREE_BYTES, low=0)
+        self._server.clients.authenticated(self, self.session.caller.owner)
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
@@ -172,8 +202,9 @@ class ClientProtocol(asyncio.Protocol):
                 self.disconnect("the client certificate maps to no principal")
                 return
             self.session.caller = caller
+            self.session.set_owner(caller.owner)
             self._authenticated()
-        if plaintext:
+        if plaintext and not self.session.closed:
             self.session.received(plaintext)
         if tls.has_ended and not self.session.closed:
             self._rests = True
@@ -193,6 +224,15 @@ class ClientProtocol(asyncio.Protocol):
         self.session.close(reason)
 
     def data_received(self, data: bytes) -> None:
+        tenant = self.session.tenant
+        if tenant is not None:
+            is_handshake = self._tls is not None and not self._tls.is_established
+            if tenant.meter.spent_us >= BUDGET_US and (is_handshake or len(data) > SMALL_READ_BYTES):
+                self._rests = True
+                self._transport.pause_reading()
+                tenant.call_soon(partial(self._receive_deferred, data))
+                return
+            tenant.meter.spent_us += len(data) // READ_BYTES_PER_US + is_handshake * HANDSHAKE_COST_US
         if self._tls is None:
             self.session.received(data)
         else:
@@ -211,6 +251,13 @@ class ClientProtocol(asyncio.Protocol):
                 self._server.large_reading.wait(self._rested)
             else:
                 self._server.node.scheduler.call_soon(self._rested)
+
+    def _receive_deferred(self, data: bytes) -> None:
+        if not self.session.closed:
+            self._rests = False
+            if self._wanted:
+                self._transport.resume_reading()
+            self.data_received(data)
 
     @property
     def _may_discard(self) -> bool:
@@ -287,6 +334,7 @@ class Server:
         self.node = node
         self.faults = 0
         self.request_stats: defaultdict[int, ApiStats] = defaultdict(ApiStats)
+        ledger = node.access.ledger
         self._most = descriptors_for_clients()
         if self._most < node.config.limits.connections:
             log.warning(
@@ -294,13 +342,13 @@ class Server:
                 self._most,
                 node.config.limits.connections,
             )
+            ledger.lower_limit(Resource.CONNECTIONS, self._most)
+        self._timeouts: Timer | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self.large_requests = LargeRequests(
-            self._soon, node.scheduler.call_later, node.config.limits.large_requests_bytes
-        )
+        self.large_requests = LargeRequests(self._soon, node.scheduler.call_later, ledger)
         self.large_reading = LargeReading(node.scheduler.call_later)
         self.workers = Workers()
-        self.clients: ConnectionLimits[ClientProtocol] = ConnectionLimits(node.config.limits, self._most)
+        self.clients: ConnectionLimits[ClientProtocol] = ConnectionLimits(node.config.limits, ledger)
         self._servers: list[asyncio.Server] = []
         self._is_open = False
 
@@ -322,7 +370,7 @@ class Server:
             transport,
             host,
             on_fault=self.count_fault,
-            allocate=self.allocate_large,
+            allocate=self.large_requests.allocate,
             offload=self.workers.offload,
             request_stats=self.request_stats,
             caller=caller,
@@ -343,24 +391,20 @@ class Server:
         if self._loop is not None:
             self._loop.call_soon_threadsafe(callback, *args)
 
-    def allocate_large(self, size_bytes: int) -> memoryview:
-        """Allocate memory for a large request. Raises FrameError at the limit.
+    def add(self, client: ClientProtocol) -> None:
+        """Apply the limits and the timeouts to a new connection."""
+        self.clients.add(client)
+        if self._timeouts is None:
+            self._check_timeouts(0)
 
-        At the limit, the connection with the oldest overdue request is closed, so that a retry finds room. Clients
-        that start a large request and then stall therefore cannot block others.
-        """
-        try:
-            return self.large_requests.allocate(size_bytes)
-        except FrameError:
-            arriving = [
-                (since, client)
-                for client in self.clients
-                if (since := client.session.arriving_since_ms) is not None
-            ]
-            since, oldest = min(arriving, key=lambda one: one[0], default=(0, None))
-            if oldest is not None and self.node.scheduler.monotonic_ms() - since > LATE_MS:
-                oldest.session.close("its large request is arriving too slowly, and the memory is needed")
-            raise
+    def _check_timeouts(self, elapsed_ms: int) -> None:
+        limits = self.node.config.limits
+        for client in self.clients:
+            if client.host is not None:
+                client.check_timeouts(limits, elapsed_ms)
+        delay_ms = min(TIMEOUT_CHECK_MS, limits.connection_idle_ms, limits.request_arrival_ms)
+        call_later = self.node.scheduler.call_later
+        self._timeouts = call_later(delay_ms, self._check_timeouts, delay_ms) if len(self.clients) else None
 
     def count_fault(self) -> None:
         self.faults += 1

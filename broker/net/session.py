@@ -22,20 +22,22 @@ from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
 from broker.net import forwarded
-from broker.net.call import Call, Steps
+from broker.net.call import ENTITY_BYTES, Call, Steps
 from broker.net.gate import Gate, RequestTarget
-from broker.net.pacing import BUDGET_US, Offload, Pacer, Step
+from broker.net.pacing import Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
+from broker.net.tenants import Buffers, Tenant
 from broker.security.authenticator import Authenticator
 from broker.security.caller import ANONYMOUS, Caller
 from broker.security.login import MAX_REQUEST_BYTES, Login
 from storage.io.histogram import stopwatch
 from wire import codec
-from wire.apis import APIS, ApiKey
+from wire.apis import APIS, MAX_ITEMS, ApiKey
 from wire.codec.guard import TooManyItemsError
 from wire.connection import Connection, ProtocolError, Request
 from wire.errors import MalformedRequest
-from wire.framing import Allocate, FrameError, LargeFrame, anonymous_memory
+from wire.framing import FrameError, anonymous_memory
+from wire.records.cost import BUDGET_US
 
 log = logging.getLogger("sealog")
 
@@ -44,7 +46,15 @@ NEARLY_SENT_BYTES = 1 << 20
 REQUEST_COST_US = 40
 LONG_POLLS = frozenset({ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.TXN_OFFSET_COMMIT})
 """Requests that may wait for other clients. Later requests on the connection do not wait for their responses."""
-_PRODUCE, _API_VERSIONS = ApiKey.PRODUCE, ApiKey.API_VERSIONS  # looking up an enum member is slow
+TENANT_FETCHES = 2
+"""A tenant's Fetch waits while its connection has this many requests in progress, because one write wakes them all."""
+DECODED_EXPANSION = 32
+"""How many times its size a decoded request is taken to need, up to what its number of items allows."""
+_PRODUCE, _FETCH, _API_VERSIONS = (
+    ApiKey.PRODUCE,
+    ApiKey.FETCH,
+    ApiKey.API_VERSIONS,
+)  # looking up an enum member is slow
 
 T = TypeVar("T")
 
@@ -66,6 +76,7 @@ class Session:
 
     Args:
         peer: The remote address.
+        allocate: Takes the size and the owner of a large request, and returns its memory.
         caller: The sender of the requests. Default: an anonymous client at `peer` on the default listener.
         from_peer: The other side is an authenticated node, and each request names its caller
             (`broker.net.forwarded`).
@@ -78,7 +89,7 @@ class Session:
         peer: str,
         *,
         on_fault: Callable[[], None] = lambda: None,
-        allocate: Allocate = anonymous_memory,
+        allocate: Callable[[int, str], memoryview] = lambda size_bytes, _: anonymous_memory(size_bytes),
         offload: Offload | None = None,
         request_stats: defaultdict[int, ApiStats] | None = None,
         caller: Caller | None = None,
@@ -100,11 +111,9 @@ class Session:
             max_frame_bytes=limits.request_bytes,
             max_pending_requests=limits.connection_pending_requests,
             pause_bytes=limits.connection_queued_bytes,
-            allocate=allocate,
+            allocate=lambda size_bytes: allocate(size_bytes, self.caller.owner),
             most_bytes=self._most_bytes,
         )
-        self._large: LargeFrame | None = None
-        self._large_since_ms = 0
         self._out: list[Buffer] = []
         self._queued: deque[Request] = deque()
         """Requests that have been received but not started."""
@@ -118,6 +127,28 @@ class Session:
         self._calls: dict[Call, Request] = {}
         self._closed = False
         self._read_ahead = ReadAhead(node.scheduler)
+        self._pacer.retain = self._retain
+        self._buffers: Buffers | None = None
+        self.tenant: Tenant | None = None
+        self.set_owner(self.caller.owner)
+
+    def set_owner(self, owner: str) -> None:
+        """Charge the connection's work and memory to `owner` from now on."""
+        self._release_buffers()
+        self.tenant = self._node.tenants.get(owner) if self._access.ledger.is_tenant(owner) else None
+        self._pacer.set_tenant(self.tenant)
+        # The node that forwards a request has charged for its memory.
+        if self.tenant is not None and not self._from_peer and not self._closed:
+            self._buffers = Buffers(self.tenant, self._connection, self.close, self._maybe_resume)
+
+    def _release_buffers(self) -> None:
+        if self._buffers is not None:
+            self._buffers.release()
+            self._buffers = None
+
+    def _retain(self, call: Call, size_bytes: int) -> None:
+        if self._buffers is not None and call in self._calls:
+            self._connection.retain(self._calls[call], size_bytes)
 
     @property
     def closed(self) -> bool:
@@ -129,9 +160,13 @@ class Session:
         return self._connection.buffered_bytes
 
     @property
-    def arriving_since_ms(self) -> int | None:
-        """The monotonic time at which the incomplete large request began, or None if there is none."""
-        return self._large_since_ms if self._large is not None else None
+    def received_requests(self) -> int:
+        return self._connection.received_requests
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether a request has been started and has no response yet."""
+        return bool(self._calls)
 
     @property
     def is_busy(self) -> bool:
@@ -149,7 +184,9 @@ class Session:
 
         def succeeded(caller: Caller) -> None:
             self.caller = caller
+            self.set_owner(caller.owner)
             self._connection.limit_frames(self._node.config.limits.request_bytes)
+            self._maybe_resume()
             on_success()
 
         self._login = Login(authenticator, mechanisms, self.caller, succeeded, self.close)
@@ -181,11 +218,9 @@ class Session:
         except (FrameError, ProtocolError) as error:
             self.close(str(error))
             return
-        if self._connection.large_frame is not self._large:
-            self._large, self._large_since_ms = (
-                self._connection.large_frame,
-                self._node.scheduler.monotonic_ms(),
-            )
+        if self._closed:
+            return
+        self._pacer.meter.spent_us += len(requests)
         self._queued.extend(requests)
         self._work()
         if self._closed:
@@ -203,6 +238,8 @@ class Session:
         queued, pacer = self._queued, self._pacer
         while queued and not self._closed and not pacer.held and not self._connection.holds_enough:
             if self._unfinished and queued[0].api_key != self._unfinished_api:
+                return
+            if self.tenant is not None and queued[0].api_key == _FETCH and len(self._calls) >= TENANT_FETCHES:
                 return
             if pacer.meter.spent_us >= BUDGET_US:
                 pacer.continue_soon()
@@ -232,10 +269,12 @@ class Session:
         self._out.clear()
         self._queued.clear()
         self._pacer.close()
+        self._release_buffers()
+        if self._login is not None:
+            self._login.end()
         self._login = None
         self._on_idle = None
         self._connection.drop()
-        self._large = None
         self._read_ahead.drop()
 
     def close(self, reason: str) -> None:
@@ -260,6 +299,7 @@ class Session:
             except ProtocolError as error:
                 self.close(str(error))
                 return
+            self.set_owner(caller.owner)
         if key == _API_VERSIONS and version > APIS[key].max_version:
             self._deliver(request, [codec.unsupported_api_versions(request.correlation_id)])
             return
@@ -278,6 +318,7 @@ class Session:
             self._first_sequences,
             self._request_stats[key],
             self._login,
+            self.tenant,
         )
         self._calls[call] = request
         if key not in LONG_POLLS:
@@ -299,10 +340,22 @@ class Session:
             return
         if call.api_key != _PRODUCE:  # mostly records, which the handler accounts for
             call.meter.spent_us += request.size_bytes // 2
+            # A JoinGroup can wait for long, but its handler keeps only what the group is charged for.
+            if (
+                self.tenant is not None
+                and request.size_bytes > ENTITY_BYTES
+                and call.api_key != ApiKey.JOIN_GROUP
+            ):
+                self._retain(
+                    call, min(DECODED_EXPANSION * request.size_bytes, codec.INLINE_ITEMS * ENTITY_BYTES)
+                )
+                if self._closed:
+                    return
         request.release_body()
         self._gate.handle(self._handlers[call.api_key], call, message)
 
     def _decode_in_worker(self, call: Call, request: Request) -> Steps[None]:
+        self._retain(call, min(DECODED_EXPANSION * request.size_bytes, MAX_ITEMS * ENTITY_BYTES))
         message = yield from call.in_worker(
             partial(codec.decode_request, call.api_key, call.version, request.body)
         )
@@ -334,6 +387,8 @@ class Session:
             self._unfinished -= 1
             if self._queued and not self._unfinished:
                 self._pacer.continue_soon()
+        elif self._queued:
+            self._pacer.continue_soon()
 
     def _rewrite(self, call: Call, buffers: Sequence[Buffer]) -> Steps[None]:
         rewrites, call.rewrites = call.rewrites, ()
@@ -343,7 +398,7 @@ class Session:
 
     def _deliver(self, request: Request, buffers: Sequence[Buffer] | None) -> None:
         ready = self._connection.complete(request, buffers)
-        if ready:
+        if ready and not self._closed:
             if not self._out:
                 self._node.scheduler.call_soon(self._write_out)
             self._out += ready
@@ -353,7 +408,7 @@ class Session:
     def _write_out(self) -> None:
         """Write all responses of this event-loop iteration at once."""
         if not self._closed and self._out:
-            if not self.is_busy:
+            if self.tenant is None and not self.is_busy:
                 self._pacer.meter.spent_us = 0
             out, self._out = self._out, []
             self._transport.write(out)

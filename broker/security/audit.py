@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import logging
 import re
 from collections import Counter
 from collections.abc import Callable
@@ -21,18 +20,15 @@ from typing import Any, Final
 import msgspec
 
 from broker.security.caller import Caller
+from broker.security.shares import NOT_LOGGED_IN
 from storage.io.clock import Scheduler
+from txn.ledger import Ledger, Resource
 from wire.acls import Operation, ResourceType
-
-log = logging.getLogger("sealog")
 
 REFUSALS_PER_SECOND: Final = 50
 """Denials and failed logins that are written for one address."""
-BURST_MS: Final = 4 * 3_600_000
-"""A budget holds what its rate adds in this time."""
 SUMMARY_INTERVAL_MS: Final = 10_000
 MAX_SUMMARY_ADDRESSES: Final = 10
-_MIN_PURGE_SIZE: Final = 1_000
 MAX_TEXT_CHARS: Final = 1_024
 REDACTED: Final = "[redacted]"
 _SECRET_SETTING: Final = re.compile(r"password|secret|jaas|token|credential|\.key$", re.IGNORECASE)
@@ -49,24 +45,19 @@ class AuditLog:
     """Formats audit events, and limits how fast a client can add them.
 
     Args:
-        bytes_per_s: The rate at which each budget is refilled.
+        ledger: Has the budgets, as `Resource.AUDIT_BYTES`.
         is_restricted: Whether ACLs apply to a caller. Other callers' changes have no budget.
 
     Attributes:
         sink: Takes each line. None turns the audit log off.
     """
 
-    def __init__(
-        self, scheduler: Scheduler, bytes_per_s: int, is_restricted: Callable[[Caller], bool]
-    ) -> None:
+    def __init__(self, scheduler: Scheduler, ledger: Ledger, is_restricted: Callable[[Caller], bool]) -> None:
         self.sink: Callable[[str], None] | None = None
         self._scheduler = scheduler
-        self._bytes_per_s = bytes_per_s
+        self._ledger = ledger
         self._is_restricted = is_restricted
         self._refusals: Counter[str] = Counter()
-        self._paid_at_ms: dict[_Account, float] = {}
-        """The time at which each account's budget is full again."""
-        self._purge_size = _MIN_PURGE_SIZE
         self._suppressed: dict[_Account, Counter[str]] = {}
         self._change_id = 0
 
@@ -132,12 +123,7 @@ class AuditLog:
         }
         line = json.dumps({"time": time, "event": event, **origin, **details})
         self.sink(line)
-        now_ms = self._scheduler.monotonic_ms()
-        cost_ms = len(line) * 1_000 / self._bytes_per_s
-        self._paid_at_ms[account] = max(self._paid_at_ms.get(account, now_ms), now_ms) + cost_ms
-        if len(self._paid_at_ms) > self._purge_size:
-            self._paid_at_ms = {one: at_ms for one, at_ms in self._paid_at_ms.items() if at_ms > now_ms}
-            self._purge_size = max(_MIN_PURGE_SIZE, 2 * len(self._paid_at_ms))
+        self._ledger.spend(Resource.AUDIT_BYTES, _owner(account), len(line), account[0])
 
     def _admits(self, account: _Account, caller: Caller, *, is_refusal: bool = False) -> bool:
         """Whether an event may be written. If not, it is counted for the next `suppressed` event."""
@@ -147,9 +133,10 @@ class AuditLog:
             if not self._refusals:
                 self._scheduler.call_later(1_000, self._refusals.clear)
             self._refusals[caller.host] += 1
-        now_ms = self._scheduler.monotonic_ms()
         is_flood = is_refusal and self._refusals[caller.host] > REFUSALS_PER_SECOND
-        if not is_flood and self._paid_at_ms.get(account, now_ms) - now_ms < BURST_MS:
+        if not is_flood and not self._ledger.spending_refusal(
+            Resource.AUDIT_BYTES, _owner(account), account[0]
+        ):
             return True
         if not self._suppressed:
             self._scheduler.call_later(SUMMARY_INTERVAL_MS, self._summarize)
@@ -165,10 +152,10 @@ class AuditLog:
             count = addresses.total()
             origin = Caller(principal, "", "")
             self._write(account, "suppressed", origin, kind=kind, count=count, addresses=addresses)
-            if kind == "change":
-                log.warning(
-                    "refused %d changes of %s, which exceed security.audit_bytes_per_s", count, principal
-                )
+
+
+def _owner(account: _Account) -> str:
+    return Caller(account[1] or NOT_LOGGED_IN, "").owner
 
 
 def loggable(value: Any) -> Any:

@@ -27,8 +27,13 @@ class Caller(NamedTuple):
 
     @property
     def owner(self) -> str:
-        """The name that the limits per principal use. Empty if the client did not authenticate."""
+        """The name under which `txn.ledger` charges the caller. Empty if the client did not authenticate."""
         return "" if self.principal == ANONYMOUS else self.principal
+
+
+def user_of(owner: str) -> str:
+    """Return the `Caller.user` that belongs to a `Caller.owner`."""
+    return (owner or ANONYMOUS).partition(":")[2]
 
 
 def is_valid_user_name(name: str) -> bool:

@@ -141,7 +141,10 @@ class Login:
         done: Callable[[SaslReply | KafkaError], None],
     ) -> None:
         self._in_progress, self._scram = False, None
-        audit = self._authenticator.access.audit
+        if self._has_failed:
+            return  # The connection is closed, or about to be.
+        access = self._authenticator.access
+        audit, has_password = access.audit, self._mechanism != "OAUTHBEARER"
         if isinstance(outcome, LoginUnavailable):
             # Clients give up on SASL_AUTHENTICATION_FAILED, but they reconnect after a disconnection.
             self._has_failed = True
@@ -149,16 +152,28 @@ class Login:
             return
         if isinstance(outcome, Identity):
             caller = self._origin._replace(principal=outcome.principal)
-            if {self._user, claimed} <= {None, outcome.user}:
+            is_deleted = has_password and not access.credentials(outcome.user)
+            if {self._user, claimed} <= {None, outcome.user} and not is_deleted:
+                if has_password:
+                    access.password_logins[self._revoke] = outcome.user
                 audit.login(caller, self._mechanism)
                 is_first, self._user = self._user is None, outcome.user
                 if is_first:
                     self._on_success(caller)
                 done(SaslReply(reply, self._start_session(outcome)))
                 return
-            audit.login_failed(caller, self._mechanism, "the credential belongs to another user")
+            reason = "the user was deleted" if is_deleted else "the credential belongs to another user"
+            audit.login_failed(caller, self._mechanism, reason)
         message = f"Authentication failed: invalid credentials with SASL mechanism {self._mechanism}"
         done(self._fail(ErrorCode.sasl_authentication_failed, message))
+
+    def end(self) -> None:
+        """Report that the connection is gone."""
+        self._has_failed = True
+        self._authenticator.access.password_logins.pop(self._revoke, None)
+
+    def _revoke(self) -> None:
+        self._fail(ErrorCode.sasl_authentication_failed, "the user was deleted")
 
     def _start_session(self, identity: Identity) -> int:
         """The session's lifetime in milliseconds; 0 if it does not expire."""

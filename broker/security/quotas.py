@@ -7,7 +7,7 @@ connection it arrives on.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -40,12 +40,23 @@ _Account = tuple[QuotaKind, str | None, str | None]
 class Quotas:
     """The quotas in force, and what each client owes.
 
+    A user's entry may also have its shares, under the names of `txn.ledger.Resource`.
+
+    Args:
+        defaults: Each user's quotas where no entity has one, by name.
+        exempt_users: Those to whom `defaults` do not apply.
+
     Attributes:
-        enabled: Whether any quota is set.
+        enabled: Whether any quota other than a share is set.
     """
 
-    def __init__(self) -> None:
-        self.enabled = False
+    def __init__(
+        self, defaults: Iterable[tuple[str, float]] = (), exempt_users: Collection[str] = ()
+    ) -> None:
+        self._defaults = dict(defaults)
+        self._exempt_users = exempt_users
+        self._throttled: set[QuotaEntity] = set()
+        self.enabled = bool(self._defaults)
         self._limits: dict[tuple[str | None, str | None], Mapping[str, float]] = {}
         self._paid_at_ms: dict[_Account, float] = {}
         """The time at which each account's usage is back within its quota."""
@@ -58,12 +69,25 @@ class Quotas:
         else:
             self._limits.pop(entity, None)
         self._paid_at_ms.clear()
-        self.enabled = bool(self._limits)
+        if limits.keys().isdisjoint(QuotaKind):
+            self._throttled.discard(entity)
+        else:
+            self._throttled.add(entity)
+        self.enabled = bool(self._throttled or self._defaults)
 
     def clear(self) -> None:
         self._limits.clear()
         self._paid_at_ms.clear()
-        self.enabled = False
+        self._throttled.clear()
+        self.enabled = bool(self._defaults)
+
+    def share(self, resource: str, user: str) -> int | None:
+        """Return the share that is set for the user, or else for the default user, if any."""
+        for name in (user, DEFAULT):
+            limits = self._limits.get((name, None))
+            if limits is not None and resource in limits:
+                return int(limits[resource])
+        return None
 
     def debt_ms(self, kind: QuotaKind, user: str, client_id: str, now_ms: int) -> int:
         """How long the client has to wait until it is within its quota."""
@@ -95,4 +119,6 @@ class Quotas:
                         None if by_client is None else client_id,
                     )
                     return account, limits[kind]
+        if kind in self._defaults and user not in self._exempt_users:
+            return (kind, user, None), self._defaults[kind]
         return None

@@ -14,6 +14,8 @@ from wire.records.compression import DEFAULT_LEVELS, OutputLimitError, decompres
 MAX_DECOMPRESSED_BYTES: Final = 128 << 20
 """The largest uncompressed records section that is accepted or read."""
 INLINE_DECOMPRESSED_BYTES: Final = 1 << 20
+BUDGET_US: Final = 5_000
+"""A connection or a tenant whose `Meter` has reached this waits for the next event-loop iteration."""
 INLINE_COST_US: Final = 8_000
 """The most that one stage (reading or compressing) of one batch may cost on the event loop."""
 

@@ -16,10 +16,9 @@ from broker.api.data import leader_hints
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch_partition import PartitionReader
 from broker.metadata.cluster_view import NO_NODE
-from broker.net.call import Call, Steps, stepwise
+from broker.net.call import Call, Steps, Wait, stepwise
 from broker.net.fetch_session import FetchSession, WantedTopic
 from broker.net.fetch_session_cache import FINAL_EPOCH, INITIAL_EPOCH, NO_SESSION
-from broker.net.pacing import BUDGET_US
 from broker.net.read_ahead import Wanted
 from storage.io.clock import Timer
 from storage.io.disk import MAX_LOADS, ColdRead
@@ -35,6 +34,7 @@ from wire.codec.fetch_codec import (
     encode_fetch_response,
 )
 from wire.errors import ErrorCode, KafkaError
+from wire.records.cost import BUDGET_US
 from wire.request_types import FetchRequest
 
 LATE_MS = 4
@@ -193,6 +193,8 @@ class _Fetch:
         has_enough = not reader.is_unsure and (final or size >= self._min_bytes)
         if has_enough or is_over or self._is_expired or self._wait_ms <= 0:
             self._stop_waiting()
+            if self._call.tenant is not None and size:
+                self._call.retain(size)  # Encoding the response may pause too.
             yield from self._answer(results)
             return
         self._is_busy = False
@@ -249,6 +251,8 @@ class _Fetch:
     def _read(self) -> Steps[tuple[list[FetchTopicResult], int, bool]]:
         """Read all partitions. Returns the results, their record bytes, and whether to respond at once."""
         left = self._max_bytes
+        if self._call.tenant is not None:
+            left = min(left, max(1, self._call.tenant.spare_bytes()))
         size = 0
         final = self._reader.is_unsure = self._reader.has_remote_records = False
         is_watching = self._session is not None or bool(self._watched)
@@ -278,7 +282,7 @@ class _Fetch:
             meter.spent_us += _PARTITION_COST_US
             if meter.spent_us >= BUDGET_US:
                 self._is_stale = self._is_stale or not is_watching
-                yield 0
+                yield from self._pause(0, size)
             topic, _, entries = self._topics[at]
             if at in denied:
                 index = entries[number].partition
@@ -296,7 +300,7 @@ class _Fetch:
                     load = cold.load
                 loads += 1
                 self._is_stale = self._is_stale or not is_watching
-                yield load
+                yield from self._pause(load, size)
             result = slots[at][number] = one.result
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
@@ -310,6 +314,11 @@ class _Fetch:
         if self._reader.awaits_remote and (self._wait_ms <= 0 or self._min_bytes <= 0):
             self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
         return topics, size, final or (self._session is None and not topics)
+
+    def _pause(self, step: int | Wait, read_bytes: int) -> Steps[None]:
+        self._call.retain(read_bytes)
+        yield step
+        self._call.retain(-read_bytes)
 
     def _may_read(self, topic: str) -> bool:
         access, caller = self._node.access, self._call.caller

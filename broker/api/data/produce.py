@@ -15,7 +15,6 @@ from broker.api.context import NodeContext
 from broker.api.data import leader_hints, retried_batches
 from broker.api.data.produce_response import ProduceState, finish
 from broker.net.call import Call, Steps, stepwise
-from broker.net.pacing import BUDGET_US
 from broker.replicas.topics import ReplicatedTopic
 from broker.replicas.transactions.read_barrier import prepared_transactions
 from storage.segment.layout import Appended
@@ -27,7 +26,7 @@ from txn.participant.partition import Partition
 from wire.codec.produce_codec import ProducePartitionResult, ProduceTopicResult
 from wire.errors import NO_ERROR, ErrorCode, KafkaError
 from wire.records.batch import LOG_APPEND_TIME_BIT, NO_TIMESTAMP, TRANSACTIONAL_BIT, BatchHeader
-from wire.records.cost import TooExpensiveError
+from wire.records.cost import BUDGET_US, TooExpensiveError
 from wire.records.validation import RejectedRecordsError, validate_batch
 from wire.request_types import ProducePartitionProduceData, ProduceRequest
 

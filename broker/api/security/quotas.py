@@ -10,6 +10,7 @@ from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.security import records
 from broker.security.quotas import DEFAULT, QuotaEntity, QuotaKind
+from txn.ledger import UNLIMITED, Resource
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import AlterClientQuotasRequest, DescribeClientQuotasRequest
 
@@ -78,7 +79,7 @@ def alter(node: Controller, call: Call, request: AlterClientQuotasRequest) -> St
                 raise _invalid("the entity is changed twice in one request")
             seen.add(entity)
             before = records.get_quotas(node.store, entity)
-            after = _changed(before, entry.ops)
+            after = _changed(entity, before, entry.ops)
             if after and not before:
                 check_room(node, records.QUOTAS, node.config.limits.quotas, "quotas")
             if not request.validate_only:
@@ -101,15 +102,22 @@ def _entity(parts: Any) -> QuotaEntity:
     return QuotaEntity(*((names[kind] or DEFAULT) if kind in names else None for kind in ENTITY_TYPES))
 
 
-def _changed(before: dict[str, float], ops: Any) -> dict[str, float]:
+def _changed(entity: QuotaEntity, before: dict[str, float], ops: Any) -> dict[str, float]:
     if len({op.key for op in ops}) < len(ops):
         raise _invalid("a quota is changed twice in one request")
     after = dict(before)
     for op in ops:
-        if op.key not in list(QuotaKind):
-            raise _invalid(f"unknown quota {op.key!r}; sealog has {', '.join(QuotaKind)}")
+        is_share = op.key in list(Resource)
+        if not is_share and op.key not in list(QuotaKind):
+            raise _invalid(f"unknown quota {op.key!r}; sealog has {', '.join([*QuotaKind, *Resource])}")
         if op.remove:
             after.pop(op.key, None)
+        elif is_share:
+            if entity.client_id is not None or not (0 <= op.value <= UNLIMITED and op.value.is_integer()):
+                raise _invalid(
+                    f"a share of {op.key} is a whole number, and applies to a user without a client id"
+                )
+            after[op.key] = float(op.value)
         elif op.key == QuotaKind.REQUEST_TIME and not MIN_REQUEST_PERCENTAGE <= op.value < 1 << 63:
             raise _invalid(f"{op.key} must be at least {MIN_REQUEST_PERCENTAGE}")
         elif op.key != QuotaKind.REQUEST_TIME and not (1 <= op.value <= 1 << 63 and op.value.is_integer()):

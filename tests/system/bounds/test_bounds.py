@@ -331,18 +331,18 @@ def test_a_request_without_records_has_a_smaller_limit(broker: BrokerProcess) ->
 
 
 def test_all_large_requests_together_have_a_limit(broker: BrokerProcess) -> None:
-    """The limit is 1 GiB: one of eleven concurrent 100 MB requests is closed, and space frees up when others
+    """The limit is 512 MiB: one of six concurrent 100 MB requests is closed, and space frees up when others
     finish.
     """
     head, _ = produce_of_one_batch(100 * MIB)
     opened: list[RawKafka] = []
 
     def arriving() -> int:
-        """Start eleven requests and return how many connections stay open.
+        """Start six requests and return how many connections stay open.
 
         The broker may read them in any order, and releases the memory of earlier requests gradually.
         """
-        while len(opened) < 11:
+        while len(opened) < 6:
             opened.append(RawKafka(broker.address))
             opened[-1].send_bytes(head)
             opened[-1].socket.setblocking(False)
@@ -357,7 +357,7 @@ def test_all_large_requests_together_have_a_limit(broker: BrokerProcess) -> None
         return len(opened)
 
     try:
-        eventually(lambda: arriving() == 10, "ten of eleven")
+        eventually(lambda: arriving() == 5, "five of six")
     finally:
         for raw in opened:
             raw.close()

@@ -116,7 +116,7 @@ class OfAnother:
 
     def __init__(self, scheduler):
         self.scheduler, self.config, self.cluster = scheduler, BrokerConfig(), None
-        self.access = AccessControl(self.config.security, scheduler)
+        self.access = AccessControl(self.config, scheduler)
         self.permissions = PERMISSIONS
         self.handlers = {key: lambda _, call, request: forward(NoLeader(), call, request) for key in HANDLERS}
 

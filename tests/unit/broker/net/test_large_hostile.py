@@ -15,12 +15,13 @@ from kio.schema.errors import ErrorCode
 
 from broker.api.data.produce import PARTITION_COST_US
 from broker.net.large_requests import LargeRequests
-from broker.net.pacing import BUDGET_US
 from broker.net.session import Session
 from tests.support.sim.node import SimClient, SimNode, batch
+from txn.ledger import Ledger, Policy, Resource
 from wire.apis import MAX_ITEMS, ApiKey
 from wire.framing import LARGE_FRAME_BYTES
 from wire.records.batch import BATCH_HEADER_SIZE
+from wire.records.cost import BUDGET_US
 
 SIZE = LARGE_FRAME_BYTES + (1 << 20)
 PIECE = 100_000
@@ -230,7 +231,8 @@ def test_batch_size_limit_follows_topic_max_message_bytes() -> None:
 def test_memory_of_closed_connection_is_released_without_garbage_collection() -> None:
     world, client = world_of_topic()
     due: list[tuple[Any, ...]] = []
-    pool = LargeRequests(lambda *call: due.append(call), lambda _, step: due.append((step,)), 3 * SIZE)
+    ledger = Ledger(Policy(limits={Resource.BUFFERED_BYTES: 3 * SIZE}))
+    pool = LargeRequests(lambda *call: due.append(call), lambda _, step: due.append((step,)), ledger)
     frames = [produce([oversized()]), produce([SMALL] * 60_000)]
     gc.disable()
     try:
@@ -240,7 +242,7 @@ def test_memory_of_closed_connection_is_released_without_garbage_collection() ->
                 assert len(frame) <= 2 * SIZE
                 session.received(frame[:PIECE])
                 session.received(frame[PIECE : 2 * PIECE])
-                assert pool.held_bytes > 0
+                assert ledger.total(Resource.BUFFERED_BYTES) > 0
                 if end == "lost":
                     session.lost()
                 else:
@@ -248,7 +250,7 @@ def test_memory_of_closed_connection_is_released_without_garbage_collection() ->
                 while due:
                     call = due.pop(0)
                     call[0](*call[1:])
-                assert pool.held_bytes == 0, end
+                assert ledger.total(Resource.BUFFERED_BYTES) == 0, end
                 assert session.closed
     finally:
         gc.enable()

@@ -19,6 +19,7 @@ from kio.schema.errors import ErrorCode
 
 from broker.net.large_requests import PIECE_BYTES, REST_MS, LargeRequests
 from tests.support.sim.node import SimClient, SimNode, batch
+from txn.ledger import Ledger, Policy, Resource
 from wire import codec
 from wire.apis import ApiKey
 from wire.codec.header import MAX_OTHER_REQUEST_BYTES
@@ -50,7 +51,8 @@ class Turns:
 
 def test_memory_is_released_in_pieces_after_last_view_is_dropped() -> None:
     turns = Turns()
-    pool = LargeRequests(turns.call_soon, turns.call_later, 10 * SIZE)
+    ledger = Ledger(Policy(limits={Resource.BUFFERED_BYTES: 10 * SIZE}))
+    pool = LargeRequests(turns.call_soon, turns.call_later, ledger)
     reader = FrameReader(SIZE, pool.allocate)
     data = bytes(range(256)) * (SIZE // 256 + 1)
     assert reader.feed(struct.pack(">i", SIZE) + data[:1000]) == []
@@ -62,19 +64,20 @@ def test_memory_is_released_in_pieces_after_last_view_is_dropped() -> None:
     del frame
     assert not turns.due, "the frame is still being scanned"
     assert part == data[100:200]
-    assert pool.held_bytes == SIZE
+    assert ledger.total(Resource.BUFFERED_BYTES) == SIZE
     del part
     held = []
     while turns.due:
         assert len(turns.due) == 1
         turns.run()
-        held.append(pool.held_bytes)
+        held.append(ledger.total(Resource.BUFFERED_BYTES))
     assert held == [*range(SIZE - PIECE_BYTES, 0, -PIECE_BYTES), 0]
 
 
 def test_memory_is_released_when_another_thread_collects_a_reference_cycle() -> None:
     turns = Turns()
-    pool = LargeRequests(turns.call_soon, turns.call_later, 10 * SIZE)
+    ledger = Ledger(Policy(limits={Resource.BUFFERED_BYTES: 10 * SIZE}))
+    pool = LargeRequests(turns.call_soon, turns.call_later, ledger)
     cycle: list[Any] = [pool.allocate(SIZE)]
     cycle.append(cycle)
     del cycle
@@ -83,12 +86,13 @@ def test_memory_is_released_when_another_thread_collects_a_reference_cycle() -> 
     thread.join()
     while turns.due:
         turns.run()
-    assert pool.held_bytes == 0
+    assert ledger.total(Resource.BUFFERED_BYTES) == 0
 
 
 def test_total_memory_of_large_requests_is_limited() -> None:
     turns = Turns()
-    pool = LargeRequests(turns.call_soon, turns.call_later, 2 * SIZE)
+    ledger = Ledger(Policy(limits={Resource.BUFFERED_BYTES: 2 * SIZE}))
+    pool = LargeRequests(turns.call_soon, turns.call_later, ledger)
     begin = struct.pack(">i", SIZE)
     first, second, third = (FrameReader(SIZE, pool.allocate) for _ in range(3))
     first.feed(begin)

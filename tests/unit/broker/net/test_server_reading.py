@@ -20,8 +20,8 @@ from broker.net.large_reading import REST_MS, LargeReading
 from broker.net.server import (
     CAN_DISCARD,
     LARGE_REQUEST_BYTES,
-    LATE_MS,
     READ_AT_ONCE_BYTES,
+    TIMEOUT_CHECK_MS,
     ClientProtocol,
     Server,
     discard,
@@ -29,7 +29,6 @@ from broker.net.server import (
 from tests.support.sim.node import SimNode
 from wire import codec
 from wire.apis import ApiKey
-from wire.framing import FrameError
 
 PIECE = bytes(READ_AT_ONCE_BYTES // 2)
 
@@ -245,23 +244,28 @@ def test_refused_records_are_discarded_without_passing_through_transport() -> No
     assert not transport.aborted
 
 
-def test_overdue_large_request_is_dropped_when_memory_is_exhausted() -> None:
-    """The server closes the connection with the oldest incomplete request, but only after `LATE_MS`."""
-    world = SimNode(limits=Limits(large_requests_bytes=5 * LARGE_REQUEST_BYTES // 2))
-    to = Server(world.node)
-    begin = struct.pack(">ihh", LARGE_REQUEST_BYTES, ApiKey.PRODUCE, 9)
-    first, first_transport = joined(to)
-    first.data_received(begin)
-    world.scheduler.advance(LATE_MS - 1000)
-    second, second_transport = joined(to)
-    second.data_received(begin)
-    third, third_transport = joined(to)
-    third.data_received(begin)
-    assert third_transport.aborted
-    assert not first_transport.aborted, "it is not late yet"
-    first.data_received(b"\0")
-    world.scheduler.advance(2000)
-    with pytest.raises(FrameError):
-        to.allocate_large(LARGE_REQUEST_BYTES)
-    assert first_transport.aborted, "a slow trickle does not extend the deadline"
-    assert not second_transport.aborted
+@pytest.mark.parametrize("size_bytes", [1_000, LARGE_REQUEST_BYTES])
+def test_a_trickle_does_not_extend_the_time_that_a_request_may_arrive(size_bytes: int) -> None:
+    world, client, transport = connected()
+    client.data_received(struct.pack(">ihh", size_bytes, ApiKey.PRODUCE, 9))
+    for _ in range(Limits().request_arrival_ms // TIMEOUT_CHECK_MS + 1):
+        assert not transport.aborted
+        client.data_received(b"\0")
+        world.scheduler.advance(TIMEOUT_CHECK_MS)
+    assert transport.aborted
+
+
+def test_only_a_connection_without_requests_is_idle() -> None:
+    def frame(key: int, version: int, **fields: Any) -> bytes:
+        return codec.encode_request(key, version, 1, "c", codec.build_request(key, version, None, **fields))
+
+    world = SimNode(limits=Limits(connection_idle_ms=1_000))
+    world.client().ask(ApiKey.METADATA, 1, topics=[{"name": "t"}])
+    server = Server(world.node)
+    idle, active, waiting = (joined(server)[0] for _ in range(3))
+    topics = [{"topic": "t", "partitions": [{"partition": 0}]}]
+    waiting.data_received(frame(ApiKey.FETCH, 4, max_wait=60_000, min_bytes=1, topics=topics))
+    for _ in range(5):
+        active.data_received(frame(ApiKey.API_VERSIONS, 0))
+        world.scheduler.advance(900)
+    assert [one.session.closed for one in (idle, active, waiting)] == [True, False, False]

@@ -4,13 +4,14 @@ import json
 
 import pytest
 
-from broker.security.audit import BURST_MS, MAX_SUMMARY_ADDRESSES, SUMMARY_INTERVAL_MS
+from broker.security.audit import MAX_SUMMARY_ADDRESSES, SUMMARY_INTERVAL_MS
 from broker.security.caller import Caller
 from tests.unit.broker.security.world import World
+from txn.ledger import WINDOWS_MS, Resource
 from wire.acls import Operation, ResourceType
 from wire.apis import ApiKey
 
-BUDGET_BYTES = BURST_MS // 1_000
+BUDGET_BYTES = WINDOWS_MS[Resource.AUDIT_BYTES] // 1_000
 """At one byte per second."""
 
 FLOODS = {

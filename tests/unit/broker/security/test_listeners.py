@@ -10,6 +10,7 @@ from broker.net.connection_limits import ConnectionLimits
 from broker.security.caller import Caller
 from broker.security.tls import PrincipalMapper
 from tests.unit.broker.security.world import Client, World
+from txn.ledger import Ledger, Policy, Resource
 from wire.admin import cluster, inspection
 from wire.apis import ApiKey
 from wire.client import ClientSecurity, read_properties
@@ -67,9 +68,11 @@ def test_principal_mapping_rules():
 
 
 class Connected:
-    def __init__(self, limits, host, *, is_authenticated=True):
+    def __init__(self, limits, host, owner=""):
         self.host, self.is_open = host, True
-        limits.add(self, is_authenticated=is_authenticated)
+        limits.add(self)
+        if owner is not None:
+            limits.authenticated(self, owner)
 
     def disconnect(self, reason):
         self.is_open = False
@@ -77,23 +80,26 @@ class Connected:
 
 def test_connections_are_limited_per_address():
     limits = ConnectionLimits(
-        Limits(connections_per_address=2, unauthenticated_connections_per_address=1), 100
+        Limits(connections_per_address=2, unauthenticated_connections_per_address=1),
+        Ledger(Policy(exempt=("", "User:admin"))),
     )
-    first = Connected(limits, "a", is_authenticated=False)
-    assert not Connected(limits, "a", is_authenticated=False).is_open
-    limits.authenticated(first)
-    assert Connected(limits, "a", is_authenticated=False).is_open
+    oldest, first = Connected(limits, "a", None), Connected(limits, "a", None)
+    assert (oldest.is_open, first.is_open) == (False, True)
+    limits.authenticated(first, "User:alice")
+    assert Connected(limits, "a").is_open
     assert not Connected(limits, "a").is_open
     assert all(Connected(limits, host).is_open for host in ("b", None, None, None))
     limits.remove(first)
     assert Connected(limits, "a").is_open
+    assert Connected(limits, "a", "User:admin").is_open
 
 
-def test_at_the_total_limit_a_stranger_makes_room():
-    limits = ConnectionLimits(Limits(connections=2), 100)
-    known, stranger = Connected(limits, "a"), Connected(limits, "b", is_authenticated=False)
+def test_at_the_total_limit_a_stranger_makes_room_and_peers_get_in():
+    limits = ConnectionLimits(Limits(), Ledger(Policy(limits={Resource.CONNECTIONS: 2})))
+    known, stranger = Connected(limits, "a"), Connected(limits, "b", None)
     assert Connected(limits, "c").is_open
     assert (known.is_open, stranger.is_open, Connected(limits, "d").is_open) == (True, False, False)
+    assert Connected(limits, None).is_open
 
 
 def test_java_and_librdkafka_properties_mean_the_same(tmp_path):

@@ -1,6 +1,6 @@
 """Quotas and the limits per principal, in simulated time."""
 
-import itertools
+from unittest.mock import Mock
 
 import pytest
 
@@ -55,11 +55,13 @@ def test_a_client_that_ignores_throttling_and_reconnects_is_held_to_its_quota(no
 def test_request_time_is_limited():
     world = World(security=OPEN)
     set_quota(world, "noisy", "request_percentage", 10)
-    world.node.access.stopwatch_ms = itertools.count(step=5).__next__
+    handler = world.node.handlers[ApiKey.DESCRIBE_CLUSTER] = Mock(
+        wraps=world.node.handlers[ApiKey.DESCRIBE_CLUSTER]
+    )
+    world.node.access.stopwatch_ms = lambda: 10 * handler.call_count
     client, started_ms = world.client("noisy"), world.scheduler.monotonic_ms()
     for _ in range(400):
         client.call(ApiKey.DESCRIBE_CLUSTER)
-    # Each request is charged for arriving and for being resumed, 5 ms each.
     assert 400 * 10 / (world.scheduler.monotonic_ms() - started_ms) == pytest.approx(0.1, rel=0.1)
 
 

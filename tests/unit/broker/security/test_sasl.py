@@ -14,6 +14,7 @@ from broker.security.login import MAX_REQUEST_BYTES, MAX_REQUESTS
 from broker.security.mechanisms import LoginFailed, ScramExchange, parse_bearer, parse_plain
 from tests.support.campaigns import campaign_size
 from tests.support.secure import upsertions
+from tests.support.sim.node import ConnectionClosed
 from tests.unit.broker.security.world import World
 from wire import codec
 from wire.apis import APIS, ApiKey
@@ -179,9 +180,23 @@ def test_a_scram_login_that_began_before_a_revocation_cannot_be_finished_after_i
         return call(key, **fields)
 
     client.call = revoke_before_the_proof
-    with pytest.raises(AuthenticationError):
+    with pytest.raises(ConnectionClosed if revocation == "deleted" else AuthenticationError):
         log_in(client, "alice", "pw", "SCRAM-SHA-256")
     assert not is_served(client)
+
+
+def test_deleting_a_user_closes_its_connections_but_a_new_password_does_not(world):
+    clients = {user: world.sasl_client() for user in ("alice", "bob")}
+    for user, client in clients.items():
+        world.change(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions(user, "pw"))
+        log_in(client, user, "pw", "PLAIN")
+    deletions = [{"name": "alice", "mechanism": number} for number in (1, 2)]
+    world.change(
+        ApiKey.ALTER_USER_SCRAM_CREDENTIALS, deletions=deletions, upsertions=upsertions("bob", "new")
+    )
+    assert clients["alice"].closed
+    assert is_served(clients["bob"])
+    assert list(world.node.access.password_logins.values()) == ["bob"]
 
 
 def test_no_other_api_is_served_before_authentication():
