@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import click
+from msgspec.structs import astuple
 
+from broker.admin import security
 from broker.cli.admin.common import confirm, json_option, print_rows, yes_option
 from broker.cli.connect import admin_command
-from broker.cli.security.requests import check, request
 from wire.acls import CLUSTER_NAME, WILDCARD, Acl, Operation, PatternType, Permission, ResourceType
-from wire.apis import ApiKey
 from wire.client.routing import Client
 
 OPERATIONS: Final[dict[str, Operation]] = {
@@ -61,17 +61,7 @@ def acl() -> None:
 @admin_command
 async def list_acls(client: Client, principal: str | None, topic: str | None, as_json: bool) -> None:
     """List ACLs."""
-    response = await request(
-        client,
-        ApiKey.DESCRIBE_ACLS,
-        resource_type_filter=ResourceType.ANY if topic is None else ResourceType.TOPIC,
-        resource_name_filter=topic,
-        pattern_type_filter=PatternType.MATCH,
-        principal_filter=principal and _principal(principal),
-        operation=Operation.ANY,
-        permission_type=Permission.ANY,
-    )
-    _print([_acl(resource, entry) for resource in response.resources for entry in resource.acls], as_json)
+    _print(await security.list_acls(client, principal, topic), as_json)
 
 
 @acl.command()
@@ -80,21 +70,7 @@ async def list_acls(client: Client, principal: str | None, topic: str | None, as
 @admin_command
 async def add(client: Client, as_json: bool, **options: Any) -> None:
     """Add an ACL for each operation on each resource."""
-    acls = _acls(**options)
-    creations = [
-        {
-            "resource_type": one.resource_type,
-            "resource_name": one.name,
-            "resource_pattern_type": one.pattern,
-            "principal": one.principal,
-            "host": one.host,
-            "operation": one.operation,
-            "permission_type": one.permission,
-        }
-        for one in acls
-    ]
-    check((await request(client, ApiKey.CREATE_ACLS, creations=creations)).results)
-    _print(acls, as_json)
+    _print(await security.add_acls(client, _acls(**options)), as_json)
 
 
 @acl.command()
@@ -106,21 +82,7 @@ async def remove(client: Client, yes: bool, as_json: bool, **options: Any) -> No
     """Remove exactly the ACLs that `add` creates with the same options."""
     acls = _acls(**options)
     confirm(f"Remove {len(acls)} ACL(s) of {acls[0].principal}?", yes)
-    filters = [
-        {
-            "resource_type_filter": one.resource_type,
-            "resource_name_filter": one.name,
-            "pattern_type_filter": one.pattern,
-            "principal_filter": one.principal,
-            "host_filter": one.host,
-            "operation": one.operation,
-            "permission_type": one.permission,
-        }
-        for one in acls
-    ]
-    results = (await request(client, ApiKey.DELETE_ACLS, filters=filters)).filter_results
-    check(results)
-    removed = [_acl(one, one) for result in results for one in result.matching_acls]
+    removed = await security.remove_acls(client, acls)
     if not removed:
         raise click.ClickException("no such ACL; see `sealog acl list`")
     _print(removed, as_json)
@@ -161,41 +123,12 @@ def _acls(
         is_prefix = prefixed and resource_type is not ResourceType.CLUSTER
         pattern = PatternType.PREFIXED if is_prefix else PatternType.LITERAL
         acls += [
-            Acl(resource_type, name, pattern, _principal(principal), host, operation, permission)
+            Acl(resource_type, name, pattern, security.full_principal(principal), host, operation, permission)
             for name in names
             for operation in sorted(granted)
         ]
     return acls
 
 
-def _principal(text: str) -> str:
-    return text if ":" in text else f"User:{text}"
-
-
-def _acl(resource: Any, entry: Any) -> Acl:
-    return Acl.from_codes(
-        resource.resource_type,
-        resource.resource_name,
-        resource.pattern_type,
-        entry.principal,
-        entry.host,
-        entry.operation,
-        entry.permission_type,
-    )
-
-
-def _print(acls: Iterable[Acl], as_json: bool) -> None:
-    columns = ("principal", "host", "permission", "operation", "resource", "name", "pattern")
-    rows = [
-        (
-            one.principal,
-            one.host,
-            one.permission.name,
-            one.operation.name,
-            one.resource_type.name,
-            one.name,
-            one.pattern.name,
-        )
-        for one in acls
-    ]
-    print_rows(as_json, columns, rows, empty="No ACLs.")
+def _print(acls: Iterable[security.NamedAcl], as_json: bool) -> None:
+    print_rows(as_json, security.NamedAcl.__struct_fields__, map(astuple, acls), empty="No ACLs.")

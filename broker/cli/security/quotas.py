@@ -7,11 +7,10 @@ from typing import Any, Final
 
 import click
 
+from broker.admin import security
 from broker.cli.admin.common import confirm, json_option, print_rows, report, yes_option
 from broker.cli.connect import admin_command
-from broker.cli.security.requests import check, request
 from broker.security.quotas import QuotaKind
-from wire.apis import ApiKey
 from wire.client.routing import Client
 
 DEFAULT: Final = "<default>"
@@ -41,17 +40,9 @@ def quota() -> None:
 async def list_quotas(client: Client, as_json: bool) -> None:
     """List all quotas."""
     rows = []
-    for entry in (await request(client, ApiKey.DESCRIBE_CLIENT_QUOTAS)).entries:
-        names = {part.entity_type: part.entity_name or DEFAULT for part in entry.entity}
-        rows += [
-            (
-                names.get("user"),
-                names.get("client-id"),
-                one.key,
-                int(one.value) if one.value.is_integer() else one.value,
-            )
-            for one in entry.values
-        ]
+    for one in await security.list_quotas(client):
+        names = {kind: name or DEFAULT for kind, name in one.entity.items()}
+        rows += [(names.get("user"), names.get("client-id"), *limit) for limit in one.limits.items()]
     print_rows(as_json, ("user", "client-id", "quota", "limit"), sorted(rows, key=str), empty="No quotas.")
 
 
@@ -66,12 +57,10 @@ async def list_quotas(client: Client, as_json: bool) -> None:
 @admin_command
 async def set_quota(client: Client, as_json: bool, **options: Any) -> None:
     """Set quotas for a user, a client id, or a user's client id. Its other quotas stay."""
-    ops = [
-        {"key": kind.value, "value": float(options[kind])} for kind in QuotaKind if options[kind] is not None
-    ]
-    if not ops:
+    limits = {kind.value: options[kind] for kind in QuotaKind if options[kind] is not None}
+    if not limits:
         raise click.UsageError("give --producer-byte-rate, --consumer-byte-rate or --request-percentage")
-    await _alter(client, _entity(options), ops, as_json)
+    await _alter(client, security.Quota(_entity(options), limits), as_json)
 
 
 @quota.command()
@@ -82,27 +71,24 @@ async def set_quota(client: Client, as_json: bool, **options: Any) -> None:
 async def delete(client: Client, yes: bool, as_json: bool, **options: Any) -> None:
     """Delete all quotas of a user, a client id, or a user's client id."""
     entity = _entity(options)
-    owner = " and ".join(f"{part['entity_type']} {part['entity_name'] or DEFAULT}" for part in entity)
+    owner = " and ".join(f"{kind} {name or DEFAULT}" for kind, name in entity.items())
     confirm(f"Delete all quotas of {owner}?", yes)
-    await _alter(client, entity, [{"key": kind.value, "remove": True} for kind in QuotaKind], as_json)
+    await _alter(client, security.Quota(entity, {kind.value: None for kind in QuotaKind}), as_json)
 
 
-def _entity(options: dict[str, Any]) -> list[dict[str, Any]]:
-    entity = []
+def _entity(options: dict[str, Any]) -> security.QuotaEntity:
+    entity: security.QuotaEntity = {}
     for entity_type, option in (("user", "user"), ("client-id", "client_id")):
         name, is_default = options[option], options[f"default_{option}"]
         if name is not None and is_default:
             raise click.UsageError(f"--{entity_type} and --default-{entity_type} exclude each other")
         if name is not None or is_default:
-            entity.append({"entity_type": entity_type, "entity_name": name})
+            entity[entity_type] = name
     if not entity:
         raise click.UsageError("give --user, --default-user, --client-id or --default-client-id")
     return entity
 
 
-async def _alter(
-    client: Client, entity: list[dict[str, Any]], ops: list[dict[str, Any]], as_json: bool
-) -> None:
-    response = await request(client, ApiKey.ALTER_CLIENT_QUOTAS, entries=[{"entity": entity, "ops": ops}])
-    check(response.entries)
-    report(as_json, {"updated": entity}, "Updated the quotas.")
+async def _alter(client: Client, change: security.Quota, as_json: bool) -> None:
+    await security.alter_quota(client, change)
+    report(as_json, {"updated": change.entity}, "Updated the quotas.")

@@ -8,11 +8,10 @@ import sys
 
 import click
 
+from broker.admin import security
 from broker.cli.admin.common import confirm, json_option, print_json, print_rows, report, yes_option
 from broker.cli.connect import admin_command
-from broker.cli.security.requests import check, request
 from broker.security.credentials import SALT_BYTES, Credential
-from wire.apis import ApiKey
 from wire.client.routing import Client
 from wire.scram import MAX_ITERATIONS, MIN_ITERATIONS, ScramMechanism
 
@@ -38,17 +37,12 @@ def user() -> None:
 @admin_command
 async def list_users(client: Client, as_json: bool) -> None:
     """List the users and their credentials."""
-    results = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=None)).results
-    print_rows(
-        as_json,
-        ("user", "mechanism", "iterations"),
-        (
-            (one.user, ScramMechanism(info.mechanism).sasl_name, info.iterations)
-            for one in results
-            for info in one.credential_infos
-        ),
-        empty="No users.",
-    )
+    rows = [
+        (one.name, *credential)
+        for one in await security.list_users(client)
+        for credential in one.iterations.items()
+    ]
+    print_rows(as_json, ("user", "mechanism", "iterations"), rows, empty="No users.")
 
 
 @user.command("set")
@@ -60,19 +54,7 @@ async def list_users(client: Client, as_json: bool) -> None:
 async def set_user(client: Client, name: str, password_stdin: bool, iterations: int, as_json: bool) -> None:
     """Create the user NAME, or change its password, for all mechanisms."""
     password = _read_password(password_stdin)
-    upsertions = []
-    for mechanism in ScramMechanism:
-        salt = secrets.token_bytes(SALT_BYTES)
-        upsertions.append(
-            {
-                "name": name,
-                "mechanism": mechanism.value,
-                "iterations": iterations,
-                "salt": salt,
-                "salted_password": mechanism.salted_password(password, salt, iterations),
-            }
-        )
-    check((await request(client, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions)).results)
+    await security.set_password(client, name, password, iterations)
     report(
         as_json,
         {"updated": name},
@@ -87,11 +69,8 @@ async def set_user(client: Client, name: str, password_stdin: bool, iterations: 
 @admin_command
 async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
     """Delete the user NAME. Its ACLs stay, and its connections last until they have to authenticate again."""
-    found = (await request(client, ApiKey.DESCRIBE_USER_SCRAM_CREDENTIALS, users=[{"name": name}])).results
-    check(found)
     confirm(f"Delete user {name} and its password?", yes)
-    deletions = [{"name": name, "mechanism": info.mechanism} for info in found[0].credential_infos]
-    check((await request(client, ApiKey.ALTER_USER_SCRAM_CREDENTIALS, deletions=deletions)).results)
+    await security.delete_user(client, name)
     report(as_json, {"deleted": name}, f"Deleted {name}.")
 
 
