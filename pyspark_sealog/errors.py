@@ -19,18 +19,6 @@ class UnknownTopicError(SealogError):
     """The controller confirms that a topic or partition does not exist."""
 
 
-class RegistryError(SealogError):
-    """The schema registry is unreachable or refuses a request. This says nothing about any record."""
-
-
-class SchemaError(SealogError):
-    """A schema does not exist in the registry, is invalid, or has no Spark type."""
-
-
-class DecodeError(SealogError):
-    """A key or value is not valid in its format."""
-
-
 class TableError(SealogError):
     """A table cannot be continued with this topic or these options."""
 

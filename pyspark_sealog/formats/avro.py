@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import io
-import json
 from collections.abc import Callable
 from typing import Any, Final
 
 import fastavro
 from fastavro.read import LOGICAL_READERS
-from fastavro.schema import SchemaParseException, UnknownType
 from pyspark.sql import types as T
 
-from pyspark_sealog.errors import DecodeError, SchemaError
-from pyspark_sealog.formats.registry import Schema
+from wire.schemas.avro import parse
+from wire.schemas.errors import DecodeError, SchemaError
+from wire.schemas.registry import Schema
 
 Mapped = tuple[T.DataType, Callable[[Any], Any]]
 """A Spark type, and the function that converts fastavro's non-null values for it."""
@@ -51,12 +50,12 @@ class AvroReader:
     """
 
     def __init__(self, schema: Schema) -> None:
-        self._schema, self._named = _parse(schema)
+        self._schema, self._named = parse(schema)
         self.spark_type, self._convert = self._map(self._schema, ())
 
     def decoder(self, writer: Schema) -> Callable[[bytes], Any]:
         """Return the function that decodes payloads of the `writer` schema."""
-        writer_schema, _ = _parse(writer)
+        writer_schema, _ = parse(writer)
         if writer_schema == self._schema == "bytes":
             return bytes  # Confluent's serializers write this one schema without a length.
         reader_schema = None if writer_schema == self._schema else self._schema
@@ -169,14 +168,3 @@ def _map_logical(schema: dict[str, Any]) -> Mapped | None:
 def _bytes(value: bytes | str) -> bytes:
     """Defaults of binary fields are JSON strings with one character per byte."""
     return value.encode("latin-1") if isinstance(value, str) else value
-
-
-def _parse(schema: Schema) -> tuple[Any, dict[str, Any]]:
-    """Return the parsed schema and the definitions of all named types."""
-    named: dict[str, Any] = {}
-    try:
-        for _, text in schema.references:
-            fastavro.parse_schema(json.loads(text), named)
-        return fastavro.parse_schema(json.loads(schema.text), named), named
-    except (SchemaParseException, UnknownType, ValueError, KeyError, TypeError) as error:
-        raise SchemaError(f"invalid Avro schema: {error}") from error

@@ -9,10 +9,10 @@ from typing import Any, Final, Protocol
 import pyarrow as pa
 from pyspark.sql.types import DataType
 
-from pyspark_sealog.errors import DecodeError, SchemaError
-from pyspark_sealog.formats.registry import Registry, RegistrySettings, Schema
+from wire.schemas.errors import DecodeError, SchemaError
+from wire.schemas.registry import HEADER_BYTES, Registry, Schema, schema_id_of
+from wire.schemas.settings import RegistrySettings
 
-_HEADER_BYTES: Final = 5
 _CONVERSION_ERRORS: Final = (pa.ArrowException, ValueError, TypeError, OverflowError)
 
 Decode = Callable[[bytes], Any]
@@ -78,15 +78,15 @@ class ColumnDecoder:
         for row, record in enumerate(records):
             if record is not None:
                 try:
-                    values[row] = self._decoder(record)(record[_HEADER_BYTES:])
+                    values[row] = self._decoder(record)(record[HEADER_BYTES:])
                 except DecodeError as error:
                     failures[row] = str(error)
         return values, failures
 
     def _decoder(self, record: bytes) -> Decode:
-        if len(record) < _HEADER_BYTES or record[0] != 0:
+        schema_id = schema_id_of(record)
+        if schema_id is None:
             raise DecodeError("the data does not start with a zero byte and a schema id")
-        schema_id = int.from_bytes(record[1:_HEADER_BYTES], signed=True)
         if schema_id not in self._by_id:
             try:
                 writer = self._registry.by_id(schema_id)

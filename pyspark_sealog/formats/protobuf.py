@@ -1,28 +1,22 @@
-"""Protobuf messages as Spark rows. protoc compiles the registry's .proto files, and Google's runtime decodes."""
+"""Protobuf messages as Spark rows."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
-import tempfile
 from collections.abc import Callable
 from decimal import Decimal
-from functools import lru_cache
-from pathlib import Path
 from typing import Any, Final
 
-from google.protobuf import descriptor_pb2, descriptor_pool, message, message_factory
+from google.protobuf import message
 from google.protobuf.descriptor import FieldDescriptor as Field
-from google.type import date_pb2
 from pyspark.sql import types as T
 
-from pyspark_sealog.errors import DecodeError, SchemaError, SealogError
-from pyspark_sealog.formats.registry import Schema
+from wire.schemas.errors import DecodeError, SchemaError
+from wire.schemas.protobuf import MessageTypes, message_path
+from wire.schemas.registry import Schema
 
 Mapped = tuple[T.DataType, Callable[[Any], Any]]
 """A Spark type, and the function that converts the runtime's values for it."""
 
-_MAIN_FILE: Final = "registered-schema.proto"
 _SCALARS: Final[dict[int, Mapped]] = {
     Field.CPPTYPE_BOOL: (T.BooleanType(), bool),
     Field.CPPTYPE_INT32: (T.IntegerType(), int),
@@ -46,26 +40,22 @@ class ProtobufReader:
     """
 
     def __init__(self, schema: Schema, name: str | None) -> None:
-        files = _compile(schema)
-        pool = descriptor_pool.DescriptorPool()
-        for file in files:
-            pool.Add(file)
-        names = _message_names(files[-1])
-        self._name = name or names.get((0,))
+        types = MessageTypes(schema)
+        names = types.names
+        self._name = name or names.get((0,), "")
         if self._name not in names.values():
             raise SchemaError(
                 f"the Protobuf schema has no message {name or ''}; it has {sorted(names.values())}"
             )
-        descriptor = pool.FindMessageTypeByName(self._name)
-        self._class = message_factory.GetMessageClass(descriptor)
-        self.spark_type, self._convert = _map_message(descriptor, ())
+        self._class = types.message_class(self._name)
+        self.spark_type, self._convert = _map_message(self._class.DESCRIPTOR, ())
 
     def decoder(self, writer: Schema) -> Callable[[bytes], Any]:
         """Return the function that decodes payloads of the `writer` schema."""
-        names = _message_names(_compile(writer)[-1])
+        names = MessageTypes(writer).names
 
         def decode(payload: bytes) -> Any:
-            path, start = _message_path(payload)
+            path, start = message_path(payload)
             # Most messages also parse as any other type, so only the name shows a mix-up.
             if names.get(path) != self._name:
                 raise DecodeError(f"the message is of type {names.get(path, list(path))}, not {self._name}")
@@ -75,71 +65,6 @@ class ProtobufReader:
                 raise DecodeError(f"invalid Protobuf data: {error}") from error
 
         return decode
-
-
-def _message_path(payload: bytes) -> tuple[tuple[int, ...], int]:
-    """Parse Confluent's message indexes: a count and that many indexes, as zigzag varints. A count of 0 means [0].
-
-    Returns:
-        The indexes, and the position of the message.
-    """
-    numbers: list[int] = []
-    value = shift = 0
-    for position, byte in enumerate(payload[:256], start=1):
-        value |= (byte & 0x7F) << shift
-        shift += 7
-        if byte < 0x80:
-            numbers.append((value >> 1) ^ -(value & 1))
-            value = shift = 0
-            if len(numbers) == numbers[0] + 1:
-                return tuple(numbers[1:]) or (0,), position
-    raise DecodeError("invalid Protobuf data: the message indexes are incomplete")
-
-
-def _message_names(file: Any) -> dict[tuple[int, ...], str]:
-    """Return the full name of each message in a FileDescriptorProto, by its message indexes."""
-    names: dict[tuple[int, ...], str] = {}
-
-    def visit(messages: Any, path: tuple[int, ...], prefix: str) -> None:
-        # Confluent counts the messages of the .proto text, which lacks the generated entries of map fields.
-        for index, one in enumerate(one for one in messages if not one.options.map_entry):
-            names[*path, index] = prefix + one.name
-            visit(one.nested_type, (*path, index), f"{prefix}{one.name}.")
-
-    visit(file.message_type, (), f"{file.package}." if file.package else "")
-    return names
-
-
-@lru_cache(maxsize=256)
-def _compile(schema: Schema) -> list[Any]:
-    """Return the FileDescriptorProtos of the schema's imports, followed by its own."""
-    with tempfile.TemporaryDirectory() as folder:
-        sources, output = Path(folder).resolve() / "sources", Path(folder) / "descriptors"
-        for name, text in (*schema.references, (_MAIN_FILE, schema.text)):
-            path = (sources / name).resolve()
-            if sources not in path.parents:
-                raise SchemaError(f"the Protobuf schema has a reference with the invalid name {name!r}")
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_text(text, encoding="utf-8")
-        # As in Confluent's registry, google/protobuf and google/type can be imported without a reference.
-        includes = [f"-I{sources}", f"-Igoogle/type={Path(date_pb2.__file__).parent}"]
-        command = [
-            sys.executable,
-            "-m",
-            "grpc_tools.protoc",
-            *includes,
-            "--include_imports",
-            f"-o{output}",
-            _MAIN_FILE,
-        ]
-        result = subprocess.run(command, capture_output=True, text=True, cwd=folder)
-        if result.returncode == 0:
-            return list(descriptor_pb2.FileDescriptorSet.FromString(output.read_bytes()).file)
-    if ".proto:" in result.stderr:
-        raise SchemaError(f"invalid Protobuf schema: {result.stderr.strip()}")
-    raise SealogError(
-        f"protoc (package grpcio-tools) failed with exit code {result.returncode}: {result.stderr}"
-    )
 
 
 def _map_message(descriptor: Any, parents: tuple[str, ...]) -> Mapped:

@@ -24,10 +24,11 @@ from pyspark.sql.types import (
 )
 
 from pyspark_sealog.client.decode import Records
-from pyspark_sealog.errors import DecodeError, OptionError
+from pyspark_sealog.errors import OptionError
 from pyspark_sealog.formats.decoder import ColumnDecoder, to_array
 from pyspark_sealog.source.options import ColumnOptions
 from wire.client.metadata import TopicPartition
+from wire.schemas.errors import DecodeError
 
 _MAX_ROWS_PER_BATCH: Final = 16_384
 """Spark reads Arrow batches fastest at about this size."""

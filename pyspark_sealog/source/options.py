@@ -10,7 +10,6 @@ from typing import Any, Final
 
 from pyspark_sealog.client.settings import ClientSettings, client_settings
 from pyspark_sealog.errors import OptionError
-from pyspark_sealog.formats.registry import RegistrySettings, registry_settings
 from pyspark_sealog.option_parsing import (
     SEGMENT_OPTIONS,
     SOURCE_OPTIONS,
@@ -19,6 +18,7 @@ from pyspark_sealog.option_parsing import (
     Options,
 )
 from wire.client.metadata import EARLIEST, LATEST, TopicPartition
+from wire.schemas.settings import RegistrySettings, parse_urls
 
 _BATCH_ONLY: Final = ("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp")
 _SECONDS_PER_UNIT: Final = {"": 0.001, "ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
@@ -204,7 +204,7 @@ def _column_options(options: Options) -> ColumnOptions:
         key=key,
         value=value,
         permissive=options.choice("decodeMode", {"failfast": False, "permissive": True}, False),
-        registry=registry_settings(options) if key.subject or value.subject else None,
+        registry=_registry_settings(options) if key.subject or value.subject else None,
     )
 
 
@@ -324,3 +324,18 @@ def _trigger_delay_s(text: str) -> float:
     if match is None or match[2] not in _SECONDS_PER_UNIT:
         raise OptionError(f"option maxTriggerDelay: {text!r} is not a duration such as 500ms, 30s, 15m or 1h")
     return int(match[1]) * _SECONDS_PER_UNIT[match[2]]
+
+
+def _registry_settings(options: Options) -> RegistrySettings:
+    try:
+        urls = parse_urls(options.get("schema.registry.url") or "")
+    except ValueError as error:
+        raise OptionError(f"option schema.registry.url: {error}") from None
+    if not urls:
+        raise OptionError("option schema.registry.url is required for the formats avro and protobuf")
+    return RegistrySettings(
+        urls=urls,
+        user_info=options.get("schema.registry.basic.auth.user.info"),
+        ca_file=options.get("schema.registry.ssl.truststore.location"),
+        timeout_s=options.integer("schema.registry.timeout.ms", 60_000, minimum=1) / 1000,
+    )

@@ -23,6 +23,7 @@ from pyspark_sealog.tables.job import JobSettings, TableJob
 from pyspark_sealog.tables.rows import FORMATS, Format
 from pyspark_sealog.tables.table import Table, is_location
 from wire.errors import KafkaError
+from wire.schemas.errors import FormatError
 
 TABLE_FORMATS: Final[dict[str, type[DeltaTable | IcebergTable]]] = {
     "delta": DeltaTable,
@@ -145,7 +146,7 @@ def main(**flags: Any) -> None:
     """
     try:
         _run(flags)
-    except (SealogError, KafkaError, PySparkException, Py4JError) as error:
+    except (SealogError, FormatError, KafkaError, PySparkException, Py4JError) as error:
         lines = [
             line for line in str(error).splitlines() if not line.startswith("\tat ")
         ]  # Java's stack frames

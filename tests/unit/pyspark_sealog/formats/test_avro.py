@@ -5,9 +5,9 @@ from decimal import Decimal
 
 import pytest
 
-from pyspark_sealog.errors import DecodeError, SchemaError
 from tests.support.schema_registry import avro_record, framed, record_schema, register
 from tests.unit.pyspark_sealog.formats.decoding import column, new_builder
+from wire.schemas.errors import DecodeError, SchemaError
 
 MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
 MONEY = {"type": "bytes", "logicalType": "decimal", "precision": 6, "scale": 2}

@@ -5,11 +5,11 @@ from decimal import Decimal
 
 import pytest
 
-from pyspark_sealog.errors import SchemaError
 from pyspark_sealog.formats.protobuf import ProtobufReader
-from pyspark_sealog.formats.registry import Schema
 from tests.support.schema_registry import framed, register
 from tests.unit.pyspark_sealog.formats.decoding import column, new_builder
+from wire.schemas.errors import SchemaError
+from wire.schemas.registry import Schema
 
 HEADER = 'syntax = "proto3"; package shop; '
 FIRST_MESSAGE = b"\0"

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from pyspark_sealog.errors import RegistryError
 from tests.support.schema_registry import StubRegistry, avro_record, record_schema, register, stub_registry
 from tests.unit.pyspark_sealog.formats.decoding import column, new_builder
+from wire.schemas.errors import RegistryError
 
 SCHEMA = record_schema("Order", id="int")
 

@@ -10,30 +10,20 @@ import ssl
 import time
 import urllib.error
 import urllib.request
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Final
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote
 
-from pyspark_sealog.errors import OptionError, RegistryError, SchemaError
-from pyspark_sealog.option_parsing import Options
+from wire.client.backoff import Backoff
+from wire.schemas.errors import RegistryError, SchemaError
+from wire.schemas.settings import RegistrySettings
 
 _NOT_FOUND_CODES: Final = (40401, 40402, 40403)
 """The registry's error codes for an unknown subject, version and schema id."""
 _RETRIABLE_STATUSES: Final = (408, 429, 500, 502, 503, 504)
 _REQUEST_TIMEOUT_S: Final = 10.0
-_MAX_BACKOFF_S: Final = 2.0
-
-
-@dataclass(frozen=True, slots=True)
-class RegistrySettings:
-    """The parsed `schema.registry.*` options."""
-
-    urls: tuple[str, ...]
-    user_info: str | None = field(repr=False)
-    """`USER:PASSWORD` for HTTP basic authentication."""
-    ca_file: str | None
-    timeout_s: float
-    """How long a request is retried."""
+HEADER_BYTES: Final = 5
+"""A zero byte and the schema id precede each payload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,28 +37,11 @@ class Schema:
     """The name and text of each direct or indirect reference. A schema comes after those that it refers to."""
 
 
-def registry_settings(options: Options) -> RegistrySettings:
-    """Parse the `schema.registry.*` options.
-
-    Raises:
-        OptionError: The URL is missing or invalid.
-    """
-    urls = tuple(url.rstrip("/") for url in options.names("schema.registry.url"))
-    if not urls:
-        raise OptionError("option schema.registry.url is required for the formats avro and protobuf")
-    for url in urls:
-        if "@" in urlsplit(url).netloc:
-            raise OptionError(
-                "option schema.registry.url: move the credentials to schema.registry.basic.auth.user.info"
-            )
-        if urlsplit(url).scheme not in ("http", "https"):
-            raise OptionError(f"option schema.registry.url: {url!r} does not start with http:// or https://")
-    return RegistrySettings(
-        urls=urls,
-        user_info=options.get("schema.registry.basic.auth.user.info"),
-        ca_file=options.get("schema.registry.ssl.truststore.location"),
-        timeout_s=options.integer("schema.registry.timeout.ms", 60_000, minimum=1) / 1000,
-    )
+def schema_id_of(data: bytes) -> int | None:
+    """The id of the schema that a key or value was written with, or None if it has no such header."""
+    if len(data) < HEADER_BYTES or data[0] != 0:
+        return None
+    return int.from_bytes(data[1:HEADER_BYTES], signed=True)
 
 
 class Registry:
@@ -114,7 +87,7 @@ class Registry:
     def _get(self, path: str, what: str) -> dict[str, Any]:
         """Send a request, trying the URLs in turn until one gives a final answer or the timeout passes."""
         settings = self._settings
-        deadline = time.monotonic() + settings.timeout_s
+        backoff = Backoff(settings.timeout_s)
         for attempt, url in enumerate(itertools.cycle(settings.urls), start=1):
             try:
                 status, body = self._request(url + path)
@@ -131,9 +104,9 @@ class Registry:
                 if status not in _RETRIABLE_STATUSES:
                     break
             if attempt >= len(settings.urls):
-                if time.monotonic() >= deadline:
+                if (pause_s := backoff.next_pause_s()) is None:
                     break
-                time.sleep(min(0.1 * attempt, _MAX_BACKOFF_S))
+                time.sleep(pause_s)
         raise RegistryError(f"cannot get {what} from the schema registry at {url}: {problem}")
 
     def _request(self, url: str) -> tuple[int, bytes]:
