@@ -71,8 +71,10 @@ class Maintenance:
             topics,
             self.cleanup,
             self.log_starts,
+            node.view,
+            replicas.disk_guard,
+            rpc,
             cluster_id=node.cluster_id,
-            send=controller.send,
             controller_store=controller.local_store,
         )
         self.tiering = Tiering(engine, env.remote_workers, scheduler, config, env.new_uuid)

@@ -25,6 +25,7 @@ CODEC: Final = MessageCodec(
         ranges.NotAMember,
         ranges.ReplicaDropped,
         ranges.AdvanceLogStarts,
+        ranges.CheckManifestRequest,
         ranges.CommitManifest,
         ranges.LoadReport,
         ranges.ResendLoads,

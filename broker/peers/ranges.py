@@ -10,6 +10,7 @@ from enum import IntEnum
 from msgspec import Struct
 
 from broker.peers.fields import NonNegative
+from broker.peers.transactions import Ack, Refused
 from raftish.net.envelope import PeerMessage, Request
 
 
@@ -105,6 +106,13 @@ class CommitManifest(PeerMessage, frozen=True, tag=39):
     digest: int = 0
     reset: bool = False
     """The manifest is empty, because tiered storage was switched off for the topic."""
+
+
+class CheckManifestRequest(Request[Ack | Refused], frozen=True, tag=38):
+    """A range leader to its replicas, before they delete uploaded records: read this manifest from your store."""
+
+    directory: str
+    manifest: str
 
 
 class Load(Struct, frozen=True, array_like=True):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
+from typing import Final
 
 from broker.metadata.topic import Rules
 from broker.tiering.records import RemoteRecord
@@ -12,6 +14,9 @@ from storage.cleanup.retention import retained_from
 from storage.segment.segment_file import PartitionIndex, Segment
 from storage.tiered.jobs import LocalPartition
 from storage.tiered.upload import PartitionUpload
+
+MIN_FREED_BYTES: Final = 256 << 10
+"""A full disk seals no smaller segment. A disk that other topics keep full would otherwise cause tiny objects."""
 
 
 def pending_extents(log: CleanupLog, record: RemoteRecord, number: int) -> Iterator[PartitionIndex]:
@@ -84,16 +89,25 @@ def may_expire(log: CleanupLog, rules: Rules) -> bool:
     return has_limit and any(map(log.has_older_remote_records, log.partition_numbers()))
 
 
-def new_local_starts(log: CleanupLog, record: RemoteRecord, rules: Rules, now_ms: int) -> dict[int, int]:
-    """Return the local log start offsets that `local.retention.ms` and `local.retention.bytes` move."""
+def new_local_starts(
+    log: CleanupLog, record: RemoteRecord, rules: Rules, now_ms: int, *, evicts_all: bool
+) -> dict[int, int]:
+    """Return the local log start offsets that `local.retention.ms` and `local.retention.bytes` move.
+
+    Args:
+        evicts_all: Keep no uploaded record, whatever those settings say.
+    """
     policy = replace(
         rules.cleanup,
         delete=True,
         retention_ms=rules.local_retention_ms,
-        retention_bytes=rules.local_retention_bytes,
+        retention_bytes=0 if evicts_all else rules.local_retention_bytes,
     )
+    age_from = partial(_local_age_from_ms, log)
     starts = {
-        number: retained_from(log, number, policy, now_ms, limit=_deletable_below(log, record, number))
+        number: retained_from(
+            log, number, policy, now_ms, limit=_deletable_below(log, record, number), age_from=age_from
+        )
         for number in log.partition_numbers()
     }
     return {
@@ -107,9 +121,31 @@ def _deletable_below(log: CleanupLog, record: RemoteRecord, number: int) -> int:
     return min(record.end(number), log.last_stable_offset(number))
 
 
+def _local_age_from_ms(log: CleanupLog, extent: PartitionIndex, now_ms: int) -> int:
+    """Like `CleanupLog.newest_ms`, but a record with a future timestamp cannot keep its segment on the disk."""
+    newest_ms = log.newest_ms(extent, now_ms)
+    if newest_ms <= now_ms:
+        return newest_ms
+    rolled_ms = log.rolled_ms(extent)
+    return extent.segment.header.created_ms if rolled_ms is None else rolled_ms
+
+
+def roll_to_free_disk(log: CleanupLog, record: RemoteRecord) -> None:
+    """Roll the active segment if it is the next to upload, or if the evicted segment before it cannot go otherwise."""
+    if not log.leads or backlog_bytes(log, record):
+        return
+    *older, active = log.replica.segments
+    if older and older[-1].state != "SEALED":
+        return
+    # A replica never deletes its newest sealed segment.
+    evicted = list(filter(log.is_expired, extents_of(older[-1]))) if older else []
+    if sum(extent.size_bytes for extent in (*evicted, *extents_of(active))) >= MIN_FREED_BYTES:
+        log.replica.roll()
+
+
 def roll_idle_segment(log: CleanupLog, rules: Rules, now_ms: int) -> None:
     """Roll the active segment if its records are all older than `local.retention.ms`, so that it gets uploaded."""
     if log.leads and rules.local_retention_ms >= 0:
-        ages = [now_ms - log.newest_ms(extent, now_ms) for extent in extents_of(log.replica.active)]
+        ages = [now_ms - _local_age_from_ms(log, extent, now_ms) for extent in extents_of(log.replica.active)]
         if ages and min(ages) > rules.local_retention_ms:
             log.replica.roll()

@@ -13,7 +13,6 @@ from broker.tiering.catalog import Catalog
 from broker.tiering.interfaces import Engine, Workers
 from broker.tiering.reads import RemoteReads
 from broker.tiering.uploader import Uploader
-from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler
 from storage.tiered.jobs import Bucket, Failure
 
@@ -62,11 +61,9 @@ class Tiering:
         self.catalog = Catalog(engine.topic)
         self.reads = RemoteReads(self.catalog, workers, scheduler, config.remote_storage)
         self.uploader = Uploader(self.catalog, engine, workers, scheduler, config, new_uuid)
-        self._tasks = TaskScope()
-        self._tasks.spawn(self.uploader.run())
 
     def close(self) -> None:
-        self._tasks.close()
+        self.uploader.close()
 
     def findings(self) -> Iterator[Finding]:
         for kind, action, failures in (

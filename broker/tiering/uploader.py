@@ -20,17 +20,17 @@ from broker.metadata.topic import TopicView
 from broker.peers.ranges import CommitManifest
 from broker.tiering import planning, records
 from broker.tiering.catalog import Catalog
-from broker.tiering.interfaces import Engine, Workers
+from broker.tiering.eviction import Eviction
+from broker.tiering.interfaces import Engine, JobFailed, Workers, run_job
 from broker.tiering.records import RemoteRecord
-from raftish.tasks import Future, TimedOut, next_iteration, sleep, timeout
+from raftish.tasks import Future, TaskScope, TimedOut, next_iteration, sleep, timeout
 from storage.cleanup.log import CleanupLog
 from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
 from storage.tiered import jobs
-from storage.tiered.jobs import Bucket, Failure, Update
+from storage.tiered.jobs import Bucket, Update
 from storage.tiered.manifest import Entry
 from storage.tiered.upload import Upload
-from wire.errors import KafkaError
 
 logger = logging.getLogger("sealog")
 
@@ -47,12 +47,6 @@ IDLE_COST_FACTOR: Final = 100
 _DELETED_TOPICS: Final = "deleted topics"
 
 
-class _JobFailed(Exception):
-    def __init__(self, failure: Failure) -> None:
-        super().__init__(failure.message)
-        self.failure = failure
-
-
 @dataclass(slots=True)
 class _Progress:
     """What this node remembers about a log that it leads. Losing it only repeats work. Times are monotonic."""
@@ -66,14 +60,15 @@ class _Progress:
     retention_ms: int = 0
     recorded_total: int = -1
     """The sum of the log's high watermarks when they were last written to the manifest."""
-    is_moving: bool = False
+    is_evicting: bool = False
+    eviction_failure: str | None = None
     failure: str | None = None
     failures_in_a_row: int = 0
     retry_ms: int = 0
 
 
 class Uploader:
-    """Spawn `run` to start it. The counters are totals since the process started."""
+    """Runs from its construction until `close`. The counters are totals since the process started."""
 
     def __init__(
         self,
@@ -95,14 +90,20 @@ class Uploader:
         self._deletions = _Progress(_DELETED_TOPICS)
         self._jobs = 0
         self.uploaded_segments = self.uploaded_bytes = self.errors = 0
+        self._eviction = Eviction(engine, workers)
+        self._tasks = TaskScope()
+        self._tasks.spawn(self._visit_forever())
+
+    def close(self) -> None:
+        self._tasks.close()
 
     @property
     def failures(self) -> dict[str, str]:
         """The reason why the last job failed, by topic."""
         everything = (*self._progress.values(), self._deletions)
-        return {one.topic: one.failure for one in everything if one.failure is not None}
+        return {one.topic: reason for one in everything if (reason := one.failure or one.eviction_failure)}
 
-    async def run(self) -> None:
+    async def _visit_forever(self) -> None:
         catalog, interval_ms = self._catalog, self._config.remote_storage.interval_ms
         delay_ms = interval_ms
         while True:
@@ -131,7 +132,7 @@ class Uploader:
                     try:
                         has_more |= await self._visit(topic, log, progress)
                         progress.failure, progress.failures_in_a_row = None, 0
-                    except _JobFailed as failed:
+                    except JobFailed as failed:
                         self._back_off(progress, failed)
                         if failed.failure.damage is not None:
                             # The replica is rebuilt from its peers, and the next leader uploads its own copy.
@@ -142,14 +143,14 @@ class Uploader:
             try:
                 await self._purge_deleted_topics()
                 self._deletions.failure, self._deletions.failures_in_a_row = None, 0
-            except _JobFailed as failed:
+            except JobFailed as failed:
                 self._back_off(self._deletions, failed)
         return has_more
 
     def _is_due(self, time_ms: int) -> bool:
         return self._scheduler.monotonic_ms() >= time_ms
 
-    def _back_off(self, progress: _Progress, failed: _JobFailed) -> None:
+    def _back_off(self, progress: _Progress, failed: JobFailed) -> None:
         logger.debug("tiered storage of %s will be retried: %s", progress.topic, failed)
         self.errors += 1
         intervals = min(2 ** min(progress.failures_in_a_row, 30), MAX_BACKOFF_INTERVALS)
@@ -174,9 +175,9 @@ class Uploader:
         if progress.uploaded is None and topic.rules.uploads and record.has_own_manifest:
             try:
                 progress.uploaded = await self._upload(log, record)
-            except _JobFailed:
+            except JobFailed:
                 # Retention must go on: it may be what frees space in the bucket, or removes a damaged file.
-                with contextlib.suppress(_JobFailed):
+                with contextlib.suppress(JobFailed):
                     await self._record(topic, log, record, progress, maintains=maintains)
                 raise
         return await self._record(topic, log, record, progress, maintains=maintains)
@@ -216,18 +217,28 @@ class Uploader:
     def _apply_local_retention(
         self, topic: TopicView, log: CleanupLog, record: RemoteRecord, progress: _Progress
     ) -> None:
-        if progress.is_moving or not topic.rules.uploads:
+        if progress.is_evicting or not topic.rules.uploads:
             return
-        starts = planning.new_local_starts(log, record, topic.rules, self._scheduler.now_ms())
+        # A single broker's default store lies on the full disk itself.
+        frees_disk = bool(self._config.remote_storage.url) and self._engine.is_disk_full(log)
+        if frees_disk:
+            planning.roll_to_free_disk(log, record)
+        now_ms = self._scheduler.now_ms()
+        starts = planning.new_local_starts(log, record, topic.rules, now_ms, evicts_all=frees_disk)
 
-        def moved(error: KafkaError | None) -> None:
-            progress.is_moving = False
-            if error is not None:
-                logger.info("%s: local retention will be retried: %s", log.directory, error)
+        async def evict() -> None:
+            try:
+                await self._eviction.evict(topic, log, record, starts)
+                progress.eviction_failure = None
+            except JobFailed as failed:
+                progress.eviction_failure = str(failed)
+            progress.is_evicting = False
 
-        if starts:
-            progress.is_moving = True
-            self._engine.move_local_starts(topic, starts, moved)
+        if starts and record.manifest:
+            progress.is_evicting = True
+            self._tasks.spawn(evict())
+        else:
+            progress.eviction_failure = None
 
     async def _advance(
         self, topic: TopicView, log: CleanupLog, record: RemoteRecord, progress: _Progress, *, maintains: bool
@@ -267,7 +278,7 @@ class Uploader:
         upload = Upload(segment.path, record.directory, record.version, self._nonce(), partitions)
         try:
             entry = await self._run(partial(jobs.upload, upload))
-        except _JobFailed:
+        except JobFailed:
             if log.is_open and segment in log.replica.segments:
                 raise
             return None  # Cleanup or a move has replaced the file meanwhile.
@@ -310,7 +321,7 @@ class Uploader:
         )
         try:
             staged = await self._run(partial(jobs.stage_update, update))
-        except _JobFailed as failed:
+        except JobFailed as failed:
             if failed.failure.is_superseded:
                 # Usually another leader has won, and this node's metadata is about to show that.
                 await self._await_successor(topic.id, record)
@@ -379,13 +390,8 @@ class Uploader:
             return False
 
     async def _run(self, job: Callable[[Bucket], T]) -> T:
-        future: Future[T | Failure] = Future()
         self._jobs += 1
-        self._workers.write(job, future.set_result)
-        result = await future
-        if isinstance(result, Failure):
-            raise _JobFailed(result)
-        return result
+        return await run_job(self._workers.write, job)
 
     def _nonce(self) -> str:
         return self._new_uuid().hex[-15:]

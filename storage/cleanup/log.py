@@ -111,14 +111,19 @@ class CleanupLog(ABC):
         if not extent.has_untimed:
             return extent.max_timestamp
         if extent.untimed_seen_ms is None:
-            rolled = (
-                later.header.created_ms + ROLL_OVERLAP_MS
-                for later in self.replica.segments
-                if later.segment_id > extent.segment.segment_id
-                and later.header.first <= extent.partition <= later.header.last
-            )
-            extent.untimed_seen_ms = min(now_ms, min(rolled, default=now_ms))
+            rolled_ms = self.rolled_ms(extent)
+            extent.untimed_seen_ms = now_ms if rolled_ms is None else min(now_ms, rolled_ms + ROLL_OVERLAP_MS)
         return max(extent.max_timestamp, extent.untimed_seen_ms)
+
+    def rolled_ms(self, extent: PartitionIndex) -> int | None:
+        """Return when the partition's next segment was created, or None for an extent of the active segment."""
+        created = (
+            later.header.created_ms
+            for later in self.replica.segments
+            if later.segment_id > extent.segment.segment_id
+            and later.header.first <= extent.partition <= later.header.last
+        )
+        return min(created, default=None)
 
 
 def extents_of(segment: Segment) -> Iterator[PartitionIndex]:

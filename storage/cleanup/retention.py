@@ -7,8 +7,11 @@ expired is rewritten (`storage.cleanup.compaction`). See docs/concepts/retention
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from storage.cleanup.log import CleanupLog, extents_of
 from storage.cleanup.policy import CleanupPolicy
+from storage.segment.segment_file import PartitionIndex
 
 
 def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:
@@ -30,8 +33,21 @@ def new_log_starts(log: CleanupLog, now_ms: int) -> dict[int, int]:
     }
 
 
-def retained_from(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: int, *, limit: int) -> int:
-    """Return the offset after the partition's leading extents that have expired and end at or below `limit`."""
+def retained_from(
+    log: CleanupLog,
+    number: int,
+    policy: CleanupPolicy,
+    now_ms: int,
+    *,
+    limit: int,
+    age_from: Callable[[PartitionIndex, int], int] | None = None,
+) -> int:
+    """Return the offset after the partition's leading extents that have expired and end at or below `limit`.
+
+    Args:
+        age_from: Replaces `CleanupLog.newest_ms`.
+    """
+    age_from = age_from or log.newest_ms
     partition = log.partition(number)
     start = partition.log_start_offset
     newer_bytes = partition.size_bytes if policy.deletes_by_size else 0
@@ -39,7 +55,7 @@ def retained_from(log: CleanupLog, number: int, policy: CleanupPolicy, now_ms: i
         newer_bytes -= extent.size_bytes
         if extent.end_offset <= start:
             continue
-        too_old = policy.deletes_by_age and now_ms - log.newest_ms(extent, now_ms) > policy.retention_ms
+        too_old = policy.deletes_by_age and now_ms - age_from(extent, now_ms) > policy.retention_ms
         # As in Kafka, an extent goes only if the partition still fills its budget without it.
         too_large = policy.deletes_by_size and newer_bytes >= policy.retention_bytes
         if extent.end_offset > limit or not (too_old or too_large):

@@ -18,8 +18,8 @@ from storage.segment.format import CorruptLog
 from storage.tiered import commits
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Entry, Manifest, PartitionState
-from storage.tiered.reader import RemoteLog, is_deleted, latest_commit, read_document
-from storage.tiered.store import ObjectStore, StoreError
+from storage.tiered.reader import RemoteLog, is_deleted, latest_commit, load_manifest, read_document
+from storage.tiered.store import ObjectNotFound, ObjectStore, StoreError
 from storage.tiered.upload import Upload, upload_segment
 from wire.errors import KafkaError
 
@@ -245,6 +245,16 @@ def resume(
             )
     starts, remote_ends = tuple(state.start for state in states), tuple(state.end for state in states)
     return layout.next_owner(version), Staged(name, starts, remote_ends, tuple(live_bytes(log)))
+
+
+def check_readable(directory: str, name: str, bucket: Bucket) -> None:
+    """Raise StoreError unless the store has the manifest `name`, or a later one that has replaced it."""
+    try:
+        read_document(bucket.store, layout.manifest_key(directory, name), Manifest)
+    except ObjectNotFound:
+        current = load_manifest(bucket.store, directory)
+        if current is None or current.version < layout.version_of(name):
+            raise
 
 
 def publish(directory: str, name: str, bucket: Bucket) -> None:

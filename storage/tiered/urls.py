@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from itertools import chain
@@ -20,6 +21,8 @@ _CLIENT_OPTIONS: Final = frozenset(
 """The options that obstore takes for its HTTP client rather than for the store."""
 _PART_BYTES: Final = 8 << 20
 _CONCURRENT_PARTS: Final = 4
+_USER_INFO: Final = re.compile(r"(?<=://)[^\s:/]*:\S*@")
+"""The user and password of a URL within a text. obstore's errors quote the endpoint and the proxy."""
 
 
 def check_url(url: str) -> None:
@@ -85,7 +88,8 @@ class CloudStore:
             is_missing = action == "read" and isinstance(error, NotFoundError | FileNotFoundError)
             reason = str(error).partition("\n\nDebug source")[0].replace("\n", " ")
             kind = ObjectNotFound if is_missing else StoreError
-            raise kind(f"cannot {action} {self._url}/{key}: {reason}") from error
+            # The cause is dropped, because a traceback would show its text.
+            raise kind(f"cannot {action} {self._url}/{key}: {_USER_INFO.sub('', reason)}") from None
 
     def put(self, key: str, chunks: Iterable[Buffer]) -> None:
         rest = iter(chunks)

@@ -9,11 +9,14 @@ import pytest
 
 from broker.config import topic_settings
 from broker.config.broker_config import BrokerConfig
+from storage.tiered.jobs import Bucket
 from storage.tiered.store import StoreError
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, TIERED, TieredWorld
 from tests.support.sim.admin import SET, TOPIC, change
+from tests.support.sim.bucket import SimBucket
 from tests.support.sim.layout import start_merge
+from tests.support.sim.node import batch
 from tests.support.sim.producer import fetch_one
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -58,6 +61,47 @@ def test_local_retention_by_age_also_seals_an_idle_segment(world: TieredWorld) -
     assert world.offset(0, LATEST_TIERED).offset == -1
     world.until(lambda: world.offset(0, EARLIEST_LOCAL).offset == 2, max_ms=3_000)
     world.assert_consumers_read()
+
+
+def test_a_future_timestamp_does_not_keep_its_segment_local(world: TieredWorld) -> None:
+    world.create_tiered({"local.retention.bytes": -1, "local.retention.ms": 2_000, "retention.ms": 2_000})
+    world.append(0, timestamp=world.scheduler.now_ms() + 3_000_000)
+    world.until(lambda: world.offset(0, EARLIEST_LOCAL).offset == 1, max_ms=6_000)
+    world.advance(1_000)
+    world.assert_consumers_read()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_full_disk_seals_uploads_and_evicts(size: int) -> None:
+    world = TieredWorld(
+        size, segment_bytes=1 << 30, retention_check_interval_ms=300_000, compaction_interval_ms=300_000
+    )
+    world.create_tiered({"local.retention.bytes": 100_000})
+    world.append(0, 3, size_bytes=200_000)
+    for node in world.nodes:
+        world.disk(node).free_bytes = BrokerConfig().disk_reserve_bytes - 1
+    assert world.produce("t", batch(bytes(1_000_000))).error_code is ErrorCode.kafka_storage_error
+    world.until(lambda: not world.is_on_disk(b"0/2:"), max_ms=15_000)
+    world.assert_consumers_read()
+    paths = world.paths(0)
+    world.advance(2_000)
+    assert world.paths(0) == paths, "a disk that stays full causes no further rolls"
+
+
+def test_no_replica_evicts_records_that_one_of_them_cannot_read_from_its_store() -> None:
+    world = TieredWorld(3)
+    world.create_tiered()
+    follower = (world.leaders("t")[0] + 1) % 3
+    with patch.object(
+        world.node(follower).tiering.workers, "_bucket", Bucket(SimBucket(), world.disk(follower))
+    ):
+        world.append(0, 3)
+        world.seal()
+        world.advance(2_000)
+        assert (world.offset(0, LATEST_TIERED).offset, world.offset(0, EARLIEST_LOCAL).offset) == (2, 0)
+        assert "remote_write_failed" in world.problems()
+    world.offload()
+    world.until(lambda: not world.problems(), max_ms=2_000)
 
 
 def test_retention_by_age_deletes_remote_segments_in_offset_order(world: TieredWorld) -> None:

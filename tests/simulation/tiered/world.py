@@ -35,7 +35,9 @@ class TieredWorld(World):
 
     def __init__(self, size: int, *, cache_bytes: int = 4 << 20, **config: Any) -> None:
         super().__init__(
-            size, remote_storage=RemoteStorageConfig(interval_ms=100, cache_bytes=cache_bytes), **config
+            size,
+            remote_storage=RemoteStorageConfig(url="s3://bucket", interval_ms=100, cache_bytes=cache_bytes),
+            **config,
         )
         self.bucket: SimBucket = (self.cluster if self.is_cluster else self.single).bucket
         self.written: dict[int, list[Written]] = defaultdict(list)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import traceback
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -88,3 +89,19 @@ def test_a_directory_store_reaches_nothing_outside_its_directory(tmp_path: Path)
     (tmp_path / "store/a/b/link").symlink_to(outside.parent)
     store.delete(list(store.keys("a/")))
     assert outside.read_bytes() == b"private"
+
+
+@pytest.mark.parametrize(
+    ("url", "options"),
+    [
+        ("s3://bucket", {"endpoint": "http://me:hunter2@127.0.0.1:1", "skip_signature": "true"}),
+        (
+            "az://container",
+            {"account_name": "me", "endpoint": "http://127.0.0.1:1", "sas_key": "sig=hunter2"},
+        ),
+    ],
+)
+def test_the_error_of_an_unreachable_store_shows_no_secret(url: str, options: dict[str, str]) -> None:
+    with pytest.raises(StoreError, match="error sending request") as raised:
+        open_store(url, options).get("a/b")
+    assert "hunter2" not in "".join(traceback.format_exception(raised.value))
