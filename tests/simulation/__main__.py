@@ -5,14 +5,17 @@ from __future__ import annotations
 import argparse
 import gc
 import multiprocessing
+import random
 import signal
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 
-from tests.simulation.engine.cluster_plan import draw_for
+from tests.simulation.engine.modes import MODES, Case
 from tests.simulation.engine.mutants import MUTANTS, planted
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.shrink import shrink
@@ -21,32 +24,32 @@ from tests.simulation.engine.simulation import Result, simulate
 PROGRESS_S = 10.0
 
 
-def run_seed(work: tuple[int, int, str | None]) -> Result:
-    seed, nodes, mutant = work
-    with planted(mutant):
-        return simulate(draw_for(seed, nodes))
-
-
-def run_seeds(seeds: Iterable[int], nodes: int, mutant: str | None, jobs: int) -> Iterator[Result]:
-    work = ((seed, nodes, mutant) for seed in seeds)
+def run_cases(cases: list[Case], jobs: int) -> Generator[Result, None, None]:
+    """Yield the results in order. A worker that dies raises BrokenProcessPool."""
     if jobs == 1:
-        yield from map(run_seed, work)
+        yield from map(Case.run, cases)
         return
-    with multiprocessing.get_context("spawn").Pool(jobs) as pool:
-        yield from pool.imap_unordered(run_seed, work, chunksize=4)
+    context = multiprocessing.get_context("fork")
+    pool = ProcessPoolExecutor(jobs, context, signal.signal, (signal.SIGINT, signal.SIG_IGN))
+    try:
+        yield from pool.map(Case.run, cases)
+    finally:
+        for worker in multiprocessing.active_children():
+            worker.kill()
+        pool.shutdown()
 
 
-def main() -> int:
+def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="./run simulate", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many (100)")
-    parser.add_argument("--first-seed", type=int, default=0)
+    parser.add_argument("--first-seed", type=int, default=random.randrange(10**9), help="(random)")
     parser.add_argument(
         "--nodes",
         type=int,
         choices=(1, 3, 5),
-        default=1,
-        help="1 for a single broker, or the size of a cluster",
+        help="1 for a single broker, or the size of a cluster (each seed chooses)",
     )
+    parser.add_argument("--mode", choices=MODES, help="see docs/internals/testing.md (each seed chooses)")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
     parser.add_argument("--keep-going", action="store_true", help="do not stop at the first seed that fails")
     parser.add_argument(
@@ -58,57 +61,55 @@ def main() -> int:
     parser.add_argument("--plan", type=Path, help="run a plan from a file, in place of seeds")
     parser.add_argument("--no-shrink", action="store_true")
     options = parser.parse_args()
+    if options.nodes == 1 and options.mode not in (None, "safety"):
+        parser.error(f"--mode {options.mode} needs a cluster")
+    return options
+
+
+def main() -> int:
+    options = parse_options()
     if options.plan is not None:
         return show(Plan.from_json(options.plan.read_text(encoding="utf-8")), options.mutant)
+    seeds = range(options.first_seed, options.first_seed + options.seeds)
+    cases = [Case.draw(seed, options.nodes, options.mode, options.mutant) for seed in seeds]
     if options.trace:
-        return show(draw_for(options.first_seed, options.nodes), options.mutant)
+        return show(cases[0].plan(), options.mutant)
     gc.collect()
     gc.freeze()
     began = told = time.monotonic()
     total: Counter[str] = Counter()
     virtual_ms, done, failed = 0.0, 0, []
-    seeds = range(options.first_seed, options.first_seed + options.seeds)
     # Print the statistics even if the run is interrupted.
-    stopped: list[int] = []
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda number, _: stopped.append(number))
-    for result in run_seeds(seeds, options.nodes, options.mutant, options.jobs):
-        done += 1
-        total.update(result.stats)
-        virtual_ms += result.virtual_ms
-        if result.failed:
-            failed.append(result.seed)
-            report(result, options.nodes, options.mutant)
-            if not options.keep_going:
-                break
-        if stopped:
-            break
-        now = time.monotonic()
-        if now - told > PROGRESS_S:
-            told = now
-            print(
-                f"{done} of {len(seeds)} seeds, {len(failed)} failed, {done / (now - began):.1f} a second",
-                flush=True,
-            )
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    with suppress(KeyboardInterrupt), closing(run_cases(cases, options.jobs)) as results:
+        print(f"{len(cases)} seeds from {options.first_seed}", flush=True)
+        for case, result in zip(cases, results, strict=True):
+            done += 1
+            total.update(result.stats)
+            total[f"seeds: {case.mode}, {case.nodes} node(s)"] += 1
+            virtual_ms += result.virtual_ms
+            if result.failed:
+                failed.append(case)
+                report(case, result)
+                if not options.keep_going:
+                    break
+            if (now := time.monotonic()) - told > PROGRESS_S:
+                told, rate = now, done / (now - began)
+                print(f"{done} of {len(cases)} seeds, {len(failed)} failed, {rate:.1f} a second", flush=True)
     print_table(total, done, virtual_ms / 1000, time.monotonic() - began)
     if not failed:
         return 0
-    print(f"FAILED: {len(failed)} of {done} seeds: {', '.join(map(str, failed[:20]))}")
+    print(f"FAILED: {len(failed)} of {done} seeds: {', '.join(str(case.seed) for case in failed[:20])}")
     if not options.no_shrink:
-        print_shrunk(failed[0], options.nodes, options.mutant)
+        print_shrunk(failed[0])
     return 1
 
 
-def command(seed: int, nodes: int, mutant: str | None) -> str:
-    more = (f" --nodes {nodes}" if nodes > 1 else "") + (f" --mutant {mutant}" if mutant else "")
-    return f"./run simulate --seeds 1 --first-seed {seed}{more}"
-
-
-def report(result: Result, nodes: int, mutant: str | None) -> None:
+def report(case: Case, result: Result) -> None:
     print(f"seed {result.seed} (trace {result.trace}):")
     for violation in result.violations[:10]:
         print(f"    {violation[:400]}")
-    print(f"  again: {command(result.seed, nodes, mutant)}", flush=True)
+    print(f"  again: {case.command}", flush=True)
 
 
 def print_table(total: Counter[str], seeds: int, virtual_s: float, real_s: float) -> None:
@@ -119,9 +120,9 @@ def print_table(total: Counter[str], seeds: int, virtual_s: float, real_s: float
         print(f"  {what:<60} {count:>12,}")
 
 
-def print_shrunk(seed: int, nodes: int, mutant: str | None) -> None:
-    with planted(mutant):
-        small = shrink(draw_for(seed, nodes), lambda plan: simulate(plan).failed)
+def print_shrunk(case: Case) -> None:
+    with planted(case.mutant):
+        small = shrink(case.plan(), lambda plan: simulate(plan).failed)
         result = simulate(small, keep_log=True)
     print(
         f"shrunk to {len(small.actors)} clients, {len(small.faults)} faults, {small.duration_ms} ms; for --plan:"

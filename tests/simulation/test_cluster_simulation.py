@@ -13,10 +13,10 @@ from unittest.mock import patch
 import pytest
 
 from broker.replicas.integrity.repair import ReplicaRepair
-from tests.simulation.__main__ import command
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine.cluster_plan import CLUSTER_FAULT_KINDS, DAMAGE_KINDS, draw_for
+from tests.simulation.engine.modes import Case
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.profiles import blackout, frozen_leader
 from tests.simulation.engine.simulation import simulate
@@ -52,7 +52,7 @@ OPERATIONS = {
 
 def run_seed(seed: int, nodes: int) -> Counter[str]:
     result = simulate(draw_for(seed, nodes))
-    assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
+    assert not result.failed, "\n".join([Case(seed, nodes).command, *result.violations[:10]])
     return result.stats
 
 

@@ -9,8 +9,8 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.simulation.__main__ import command
 from tests.simulation.engine.cluster_plan import FIRST_DURABLE_SEED, draw_for
+from tests.simulation.engine.modes import Case
 from tests.simulation.engine.plan import with_durable_producers
 from tests.simulation.engine.profiles import blackout
 from tests.simulation.engine.simulation import simulate
@@ -28,7 +28,7 @@ SEEDS = {
 def test_no_fault_aborts_a_durable_transaction(nodes: int) -> None:
     for seed in range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + SEEDS[nodes]):
         result = simulate(draw_for(seed, nodes))
-        assert not result.failed, "\n".join([command(seed, nodes, None), *result.violations[:10]])
+        assert not result.failed, "\n".join([Case(seed, nodes).command, *result.violations[:10]])
 
 
 @pytest.mark.parametrize("nodes", SEEDS)

@@ -41,7 +41,7 @@ def run_seeds(seeds: range) -> Counter[str]:
     for seed in seeds:
         result = simulate(draw_plan(seed))
         found = "\n".join(result.violations[:10])
-        assert not result.failed, f"./run simulate --seeds 1 --first-seed {seed}\n{found}"
+        assert not result.failed, f"./run simulate --seeds 1 --first-seed {seed} --nodes 1\n{found}"
         total.update(result.stats)
     return total
 

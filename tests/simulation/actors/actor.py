@@ -159,7 +159,9 @@ def decode(records: Any, offset: int) -> tuple[list[tuple[int, str]], int]:
     return found, offset
 
 
-async def create_topic(actor: Actor, name: str, partitions: int, configs: dict[str, str]) -> ErrorCode:
+async def create_topic(
+    actor: Actor, name: str, partitions: int, configs: dict[str, str], replicas: int = -1
+) -> ErrorCode:
     """Send CreateTopics, retrying until a response arrives, and return its error code."""
 
     async def attempt() -> ErrorCode:
@@ -170,7 +172,7 @@ async def create_topic(actor: Actor, name: str, partitions: int, configs: dict[s
                 {
                     "name": name,
                     "num_partitions": partitions,
-                    "replication_factor": -1,
+                    "replication_factor": replicas,
                     "assignments": (),
                     "configs": tuple({"name": key, "value": value} for key, value in configs.items()),
                 },

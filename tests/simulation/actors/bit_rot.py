@@ -38,13 +38,13 @@ class BitRot(Operator):
     async def operate(self) -> None:
         nodes = self.world.cluster_nodes()
         self.process.spawn(self._watch_intact_nodes())
-        await self.until(lambda: all(map(_is_healthy, nodes)), "the nodes do not start")
+        await self.until(lambda: all(node.is_healthy for node in nodes), "the nodes do not start")
         while True:
             await self.pause(self.options["every_ms"])
             if self.over:
                 return
             machine, kind = self.random.choice(nodes), self.random.choice(self.options["kinds"])
-            if _is_healthy(machine) and (regions := REGIONS[kind](machine)):
+            if machine.is_healthy and (regions := REGIONS[kind](machine)):
                 await self._damage(machine, kind, self.random.choice(regions))
 
     async def _damage(self, machine: ClusterMachine, kind: str, region: Region) -> None:
@@ -83,8 +83,8 @@ class BitRot(Operator):
             if not machine.up:
                 return False
             repair = machine.member.rebuilds.recent_repair
-            was_found |= _reported_damage(machine) is not None or repair not in (None, last_repair)
-            if not _is_healthy(machine):
+            was_found |= machine.reported_damage is not None or repair not in (None, last_repair)
+            if not machine.is_healthy:
                 return False
             if group is not None and self.world.loop.now_ms >= roll_ms:
                 roll_ms = self.world.loop.now_ms + 3 * ROLL_MS
@@ -109,22 +109,9 @@ class BitRot(Operator):
             await self.process.sleep(POLL_MS)
             for machine in self.world.cluster_nodes():
                 is_intact = machine.up and machine.damaged_path is None and not machine.disk.has_failed
-                if is_intact and (damage := _reported_damage(machine)) is not None:
+                if is_intact and (damage := machine.reported_damage) is not None:
                     self.world.faults_found.append(f"{machine.name} was not damaged, but reports: {damage}")
                     return
-
-
-def _reported_damage(machine: ClusterMachine) -> str | None:
-    member = machine.member
-    if member.rebuilds.groups or member.rebuilds.awaits_metadata:
-        return f"it rebuilds the Raft groups {sorted(member.rebuilds.groups)}"
-    return next((one.damage for one in member.replica_manager.hosted.values() if one.damage), None)
-
-
-def _is_healthy(machine: ClusterMachine) -> bool:
-    if not (machine.serving and machine.member.has_started) or _reported_damage(machine) is not None:
-        return False
-    return not any(one.is_faulty for one in machine.member.replica_manager.hosted.values())
 
 
 def _has_bytes(directory: Directory, position: int, data: bytes) -> bool:

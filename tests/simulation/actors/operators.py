@@ -1,13 +1,14 @@
-"""Administrators that add and remove nodes through the admin APIs, as docs/operations/cluster.md describes."""
+"""Administrators that maintain a cluster through the admin APIs, as docs/operations/cluster.md describes."""
 
 from __future__ import annotations
 
+import contextlib
 from abc import abstractmethod
 from collections.abc import Callable
 from typing import Any
 
 from broker.metadata.node_registry import NodeState
-from tests.simulation.actors.actor import Actor
+from tests.simulation.actors.actor import OK, Actor
 from tests.simulation.engine.cluster_machine import ClusterMachine
 from tests.simulation.engine.links import TIMEOUT_MS
 from tests.simulation.engine.network import Gone
@@ -156,3 +157,62 @@ class MembershipAdmin(Operator):
                 for hosted in machine.member.replica_manager.active():
                     kind = "coordinator shards" if hosted.record.holds_shards else "topics"
                     self.world.count(f"replicas of {kind} on added nodes")
+
+
+class Maintenance(Operator):
+    """Wipes nodes, moves replicas, changes replication factors and restarts the cluster, without awaiting the results.
+
+    Every range keeps two replicas, and one node at a time is without its data, so nothing may be lost.
+    """
+
+    STEPS = ("wipe", "move", "move", "replicate", "replicate", "restart_all")
+
+    async def operate(self) -> None:
+        await self.await_status(_is_stable, "the cluster does not start")
+        while not self.over:
+            step = self.random.choice(self.STEPS)
+            with contextlib.suppress(Gone):
+                if await getattr(self, f"_{step}")():
+                    self.world.count(f"maintenance: {step}")
+            await self.pause(self.options["every_ms"] * self.random.choice((0.02, 0.2, 1, 2)))
+
+    async def _wipe(self) -> bool:
+        nodes = self.world.cluster_nodes()
+        if not all(node.is_healthy for node in nodes):
+            return False
+        machine = self.random.choice(nodes)
+        self.say(f"wipes {machine.name}")
+        machine.wipe()
+        return True
+
+    async def _restart_all(self) -> bool:
+        nodes = self.world.cluster_nodes()
+        late = self.random.choice(nodes)
+        self.say(f"restarts all nodes, {late.name} late")
+        late.down_until_ms = self.world.loop.now_ms + self.random.choice((0, 5_000))
+        for machine in nodes:
+            machine.die(self.random.choice(("kill", "power")))
+        return True
+
+    async def _replicate(self) -> bool:
+        topic = self.random.choice(sorted(self.world.plan.topics))
+        request = layouts.Replicate(topic=topic, factor=self.random.randint(2, self.world.plan.nodes))
+        self.say(str(request))
+        return not (await (await self.link.connection()).ask_layout(request)).error
+
+    async def _move(self) -> bool:
+        topic = self.random.choice(sorted(self.world.plan.topics))
+        replicas = self.random.sample(range(self.world.plan.nodes), self.random.choice((2, 3)))
+        first = self.random.choice((0, self.random.randrange(self.world.partitions[topic])))
+        self.say(f"moves {topic} from partition {first} on to {replicas}")
+        partitions = [
+            {"partition_index": index, "replicas": replicas}
+            for index in range(first, self.world.partitions[topic])
+        ]
+        answer = await self.ask(
+            ApiKey.ALTER_PARTITION_REASSIGNMENTS,
+            1,
+            allow_replication_factor_change=True,
+            topics=[{"name": topic, "partitions": partitions}],
+        )
+        return any(one.error_code is OK for topic in answer.responses for one in topic.partitions)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterable, Mapping
+from itertools import count
 from typing import Any
 
 from tests.simulation.actors.actor import OK, Actor, batch_of, produce_fields
@@ -17,6 +18,8 @@ RETRIES = 4
 CLUSTER_RETRIES = 30
 """Enough to outlast an election."""
 AGAIN = (ErrorCode.concurrent_transactions, ErrorCode.coordinator_load_in_progress)
+UNAVAILABLE = (ErrorCode.coordinator_not_available, ErrorCode.not_coordinator)
+"""Retriable errors that say nothing about the outcome. A single broker returns them while its shard's log has failed."""
 ABORTABLE = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """EndTxn errors on which librdkafka and the Java client abort. The second is for versions that lack the first."""
 FENCED = (ErrorCode.producer_fenced, ErrorCode.invalid_producer_epoch)
@@ -48,6 +51,7 @@ class Instance:
         self.order = -1
         self.history_name = name
         """The producer name in the history. Members of a multi-producer transaction use the name of their sink."""
+        self.has_committed = False
         self._sequences: dict[tuple[str, int], int] = {}
         self._added: set[tuple[str, int]] = set()
         self._failed = False
@@ -55,7 +59,7 @@ class Instance:
 
     async def init(self) -> None:
         """Retry InitProducerId until it succeeds, which fences all earlier instances."""
-        while True:
+        for attempt in count(1):
             try:
                 answer = await self.link.ask(
                     ApiKey.INIT_PRODUCER_ID,
@@ -66,7 +70,7 @@ class Instance:
                     producer_epoch=-1,
                 )
             except Gone:
-                await self.actor.pause(40)
+                await self.actor.pause(min(40 * attempt, 400))
                 continue
             if answer.error_code is OK:
                 break
@@ -228,6 +232,7 @@ class Instance:
             self.actor.world.count("commits refused")
             return await self.end(number, commit=False)
         if outcome == "acked":
+            self.has_committed |= commit
             self.actor.world.count("transactions committed" if commit else "transactions aborted")
         # In transactions v1 a failed write leaves a gap in the sequence numbers, so the client needs a new epoch.
         return outcome == "acked" and (self.v2 or not self._failed)
@@ -257,11 +262,11 @@ class Instance:
                 return "acked"
             if code in AGAIN:
                 continue
-            if commit and code is not ErrorCode.coordinator_not_available:
+            if commit and code not in UNAVAILABLE:
                 self._note_refusal(code)
             if code in ABORTABLE:
                 return "abortable"
-            if unanswered or code is ErrorCode.coordinator_not_available:
+            if unanswered or code in UNAVAILABLE:
                 return "unknown"
             return "failed"
         return "unknown"

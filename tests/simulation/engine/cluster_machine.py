@@ -55,6 +55,7 @@ class ClusterMachine(Machine):
         self.clock = DriftingClock(self.process)
         self.configured_peers: Sequence[int] = ()
         """The nodes in `--peers`."""
+        self.short_timeouts = True
         self.is_leaving = False
         """An operator is removing the node, so it may exit."""
         self.damaged_path: str | None = None
@@ -63,6 +64,19 @@ class ClusterMachine(Machine):
     @property
     def peer_address(self) -> str:
         return f"{self.name}:{PEER_PORT}"
+
+    @property
+    def reported_damage(self) -> str | None:
+        member = self.member
+        if member.rebuilds.groups or member.rebuilds.awaits_metadata:
+            return f"it rebuilds the Raft groups {sorted(member.rebuilds.groups)}"
+        return next((one.damage for one in member.replica_manager.hosted.values() if one.damage), None)
+
+    @property
+    def is_healthy(self) -> bool:
+        if not (self.serving and self.member.has_started) or self.reported_damage is not None:
+            return False
+        return not any(one.is_faulty for one in self.member.replica_manager.hosted.values())
 
     # -- lifecycle
 
@@ -77,6 +91,11 @@ class ClusterMachine(Machine):
         self.in_service = False
         self.die(how)
 
+    def wipe(self) -> None:
+        """Crash the node, and have it started with an empty data directory."""
+        self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
+        self.die("power")
+
     def start(self) -> None:
         """Start the node. If it refuses for an expected reason, do what its message tells the operator."""
         try:
@@ -86,8 +105,7 @@ class ClusterMachine(Machine):
                 self.decommission("kill")
             elif self.damaged_path == HARD_STATES and f"{HARD_STATES} is damaged" in str(refused):
                 self.count("data directories replaced")
-                self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
-                self.die("power")
+                self.wipe()
             else:
                 raise
             self.refusal = None
@@ -118,7 +136,7 @@ class ClusterMachine(Machine):
             Worker(self.disk, process, self.random),
             fatal=lambda error: process.call_soon(self._gave_up, error),
             boot_id=f"boot-{self.boots}",
-            raft_config=RAFT,
+            raft_config=RAFT if self.short_timeouts else Config(),
         )
         self.member = ClusterNode(env)
         _observe_shards(self.member, self._on_shard)

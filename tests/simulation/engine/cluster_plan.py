@@ -30,7 +30,10 @@ CLUSTER_FAULT_KINDS = (
     *("blackout",) * 2,
     *("lossy",) * 2,
     *("slow_disk",) * 2,
+    *("hung_disk",) * 2,
+    "down",
 )
+CHANNELS = ("all", "all", "streams", "datagrams")
 LASTS_MS = (50, 400, 800, 1_500)
 """Fault durations, from much less than an election timeout to several timeouts."""
 CLOCK_RATES = (FROZEN, 0.1, 0.5, 2.0, 10.0)
@@ -117,18 +120,22 @@ def with_bit_rot(plan: Plan) -> Plan:
     return _with_operator(replace(plan, settings=plan.settings | settings), operator)
 
 
-def _with_operator(plan: Plan, operator: ActorSpec) -> Plan:
-    actors = (
-        replace(one, options=one.options | {"every_ms": 2 * one.options["every_ms"]})
+def slowed(actors: tuple[ActorSpec, ...], factor: int) -> tuple[ActorSpec, ...]:
+    """Return the actors with longer pauses, which saves CPU time."""
+    return tuple(
+        replace(one, options=one.options | {"every_ms": factor * one.options["every_ms"]})
         if "every_ms" in one.options
         else one
-        for one in plan.actors
+        for one in actors
     )
+
+
+def _with_operator(plan: Plan, operator: ActorSpec) -> Plan:
     return replace(
         plan,
         duration_ms=SLOW_RUN_MS,
         knobs=plan.knobs | {"short_waits": True},
-        actors=(*actors, operator),
+        actors=(*slowed(plan.actors, 2), operator),
         faults=tuple(replace(one, at_ms=one.at_ms * SLOW_RUN_MS // plan.duration_ms) for one in plan.faults),
     )
 
@@ -145,9 +152,16 @@ def _arguments(rng: random.Random, kind: str, nodes: int) -> dict[str, Any]:
             "ways": rng.choice(("both", "both", "in", "out")),
             "for_ms": rng.choice(LASTS_MS),
             "holds": rng.random() < 0.5,
+            "channel": rng.choice(CHANNELS),
+        }
+    if kind == "hung_disk":
+        return {
+            "operations": rng.choice((["write"], ["flush"], ["write", "flush"])),
+            "path_part": rng.choice(("", "", "ranges", "raft")),
+            "for_ms": rng.choice((*LASTS_MS, 3_000)),
         }
     if kind == "drift":
         return {"rate": rng.choice(CLOCK_RATES), "for_ms": rng.choice((*LASTS_MS, 3_000))}
-    if kind in ("pause", "busy", "lossy", "slow_disk"):
+    if kind in ("pause", "down", "busy", "lossy", "slow_disk"):
         return {"for_ms": rng.choice(LASTS_MS)}
     return fault_arguments(rng, kind)

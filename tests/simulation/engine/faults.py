@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+from collections.abc import Collection
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
 from tests.simulation.engine.loop import Process
@@ -33,7 +34,9 @@ class Nemesis:
         self.process.call_later(self.random.choice((1, 10, 200)), self._start_again, machine, machine.process)
 
     def _start_again(self, machine: Machine, died: Process) -> None:
-        if machine.process is died:
+        if machine.process is died and self.world.loop.now_ms < machine.down_until_ms:
+            self.process.call_later(200, self._start_again, machine, died)
+        elif machine.process is died:
             self.start(machine)
 
     def start(self, machine: Machine) -> None:
@@ -61,9 +64,16 @@ class Nemesis:
         machine = self.world.machines[fault.machine]
         await getattr(self, f"_{fault.kind}")(machine, **fault.arguments)
 
-    def heal(self) -> None:
-        """End all faults: repair clocks, disks and networks, and restart brokers that had disk errors."""
-        for machine in self.world.machines:
+    def heal(self, minority: Collection[int] = ()) -> None:
+        """End the faults: repair clocks, disks and networks, and restart brokers that had disk errors.
+
+        Args:
+            minority: If given, these machines keep their faults, and lasting partitions stay.
+        """
+        for number, machine in enumerate(self.world.machines):
+            if number in minority:
+                continue
+            machine.down_until_ms = 0
             machine.process.fuse = 0
             machine.process.resume()
             machine.jump_clock(-machine.wall_offset_ms)
@@ -74,7 +84,7 @@ class Nemesis:
             elif self.world.is_cluster and machine.disk.has_failed:
                 machine.die("kill")  # a replica whose disk was full stays offline until the next start
         self.world.network.blocked_until.clear()
-        self.world.peers.heal()
+        self.world.peers.heal(keep_lasting=bool(minority))
 
     # -- machines
 
@@ -158,6 +168,20 @@ class Nemesis:
         for one in self.world.cluster_nodes() or self.world.machines:
             one.die("power")
 
+    async def _down(self, machine: Machine, for_ms: float) -> None:
+        machine.down_until_ms = max(machine.down_until_ms, self.world.loop.now_ms + for_ms)
+        self._die(machine, "power", 0)
+
+    async def _hung_disk(
+        self, machine: Machine, operations: list[str], path_part: str, for_ms: float
+    ) -> None:
+        """Let writes or flushes not return. A process that waits for one on its event loop is suspended."""
+        disk, process = machine.disk, machine.process
+        disk.hang(operations, path_part, on_blocked=process.stand_still)
+        await self.process.sleep(for_ms)
+        disk.end_hang()
+        process.resume()
+
     async def _pause(self, machine: Machine, for_ms: float) -> None:
         """Suspend the process. When it resumes, it may handle requests before its expired timers."""
         process = machine.process
@@ -188,12 +212,18 @@ class Nemesis:
         await self._busy(machine, self.random.choice((0, 200)))
 
     async def _cut_off(
-        self, machine: ClusterMachine, others: list[int], ways: str, for_ms: float, holds: bool
+        self,
+        machine: ClusterMachine,
+        others: list[int],
+        ways: str,
+        for_ms: float,
+        holds: bool,
+        channel: str = "all",
     ) -> None:
         """Partition the node from `others`. Clients can still reach it."""
         cut = [(machine.number, other) for other in others if ways != "in"]
         cut += [(other, machine.number) for other in others if ways != "out"]
-        self.world.peers.cut(cut, for_ms, holds=holds)
+        self.world.peers.cut(cut, for_ms, holds=holds, channel=channel)
 
     async def _lossy(self, machine: Machine, for_ms: float) -> None:
         self.world.peers.loss = 0.2

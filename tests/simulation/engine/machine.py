@@ -69,6 +69,7 @@ class FaultyDisk(SimDisk):
         """Cancel pending faults, and return whether the machine needs a power cut to recover."""
         self._failures.clear()
         self._stop_at = None
+        self.end_hang()
         needed, self.needs_power_cut = self.needs_power_cut, False
         return needed
 
@@ -103,6 +104,8 @@ class Machine:
         self.serving = False
         self.in_service = True
         """False before a node is added to its cluster and after it has left. The machine then stays off."""
+        self.down_until_ms = 0.0
+        """The machine is not started again before this time."""
         self.refusal: str | None = None
         """Why the broker refused to start, if it did."""
         self.dies_by: str = ""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import product
 from typing import Any
 
 from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
+from tests.simulation.engine.plan import FOREVER_MS
 
 Way = tuple[int, int]
 """(sender, receiver)"""
@@ -21,21 +23,27 @@ class Peers:
         """The probability that a message is dropped. On a stream this models a broken connection."""
         self._network = network
         self._loop = network.process.loop
-        self._cuts: dict[Way, tuple[float, bool]] = {}
+        self._cuts: dict[tuple[Way, bool], tuple[float, bool]] = {}
+        """By (way, is a stream): until when it is blocked, and whether it holds its messages."""
         self._last_ms: dict[Way, float] = {}
 
-    def cut(self, ways: Iterable[Way], for_ms: float, *, holds: bool) -> None:
-        """Block `ways`. With `holds`, streams survive and deliver their messages when the block ends."""
-        self._cuts |= dict.fromkeys(ways, (self._loop.now_ms + for_ms, holds))
+    def cut(self, ways: Iterable[Way], for_ms: float, *, holds: bool, channel: str = "all") -> None:
+        """Block the "streams", the "datagrams" or "all" traffic of `ways`.
 
-    def heal(self) -> None:
-        self._cuts.clear()
+        With `holds`, streams survive and deliver their messages when the block ends.
+        """
+        cut = self._loop.now_ms + for_ms, holds
+        for key in product(ways, {"all": (True, False), "streams": (True,), "datagrams": (False,)}[channel]):
+            self._cuts[key] = max(cut, self._cuts.get(key, cut))
+
+    def heal(self, *, keep_lasting: bool = False) -> None:
+        self._cuts = {key: cut for key, cut in self._cuts.items() if keep_lasting and cut[0] >= FOREVER_MS}
         self.loss = 0.0
 
     def send(self, way: Way, arrive: Callable[..., None], *args: Any, stream: bool = True) -> bool:
         """Schedule `arrive` on the receiver. Return False if the message is dropped."""
         now_ms = self._loop.now_ms
-        until_ms, holds = self._cuts.get(way, (0.0, False))
+        until_ms, holds = self._cuts.get((way, stream), (0.0, False))
         if (now_ms < until_ms and not (holds and stream)) or self._network.random.random() < self.loss:
             return False
         due_ms = max(now_ms, until_ms) + self._network.delay()

@@ -11,6 +11,8 @@ from tests.support.sim.routing import shard_settings
 
 ENDLESS_TIMEOUT_MS = 2_000_000_000
 """A transaction timeout that no run reaches, whatever its clocks do."""
+FOREVER_MS = 1_000_000_000
+"""The duration of a fault that lasts until the liveness check is over."""
 TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sink")
 
 
@@ -54,6 +56,10 @@ class Plan:
     """1 for a single broker, more for a cluster."""
     joining: int = 0
     """How many of the `nodes`, counted from the last, stay off until an actor adds them to the cluster."""
+    minority: list[int] = field(default_factory=list)
+    """The nodes that are not healed before the liveness check. Without any, there is no such check."""
+    short_timeouts: bool = True
+    """Whether elections and the detection of stalled disks are several times faster than by default."""
 
     @property
     def founders(self) -> int:

@@ -14,8 +14,9 @@ from tests.simulation.actors.bit_rot import BitRot
 from tests.simulation.actors.consumer_group import NewMember
 from tests.simulation.actors.group_sink import GroupSink
 from tests.simulation.actors.groups import ExactlyOnce, GroupMember
-from tests.simulation.actors.operators import MembershipAdmin
+from tests.simulation.actors.operators import Maintenance, MembershipAdmin
 from tests.simulation.actors.producers import Idempotent, Plain
+from tests.simulation.actors.progress import ProgressCheck
 from tests.simulation.actors.readers import OffsetLister, Reader
 from tests.simulation.actors.transactions import Writer
 from tests.simulation.engine import sealed_files
@@ -44,9 +45,12 @@ ACTORS: dict[str, type[Actor]] = {
     "truncator": Truncator,
     "topics": TopicAdmin,
     "membership": MembershipAdmin,
+    "maintenance": Maintenance,
     "bit rot": BitRot,
 }
 SETTLE_MS = 5_000
+PROGRESS_MS = 30_000
+"""How long the majority may take to serve a new client, and to let the others finish."""
 CHANGING = ("keys", "cut")
 """Topics that compaction and retention change even without writes."""
 
@@ -136,6 +140,8 @@ class _Run:
         world.ending = True
         if refused:
             return False
+        if self.plan.minority and not self._makes_progress():
+            return False
         self.nemesis.heal()
         running = [task for _, task in tasks]
 
@@ -148,6 +154,18 @@ class _Run:
         if not done:
             world.faults_found.append(str([name for name, task in tasks if not task.done]))
         return done
+
+    def _makes_progress(self) -> bool:
+        """Heal only a majority of the nodes, and require that the cluster works, as TigerBeetle's simulator does."""
+        world = self.world
+        self.nemesis.heal(self.plan.minority)
+        client = ProgressCheck(world, "progress", {"v2": self.plan.seed % 2 == 0})
+        task = client.process.spawn(client.run())
+        what = f"no progress although only the nodes {self.plan.minority} are faulty"
+        if not world.run_until(lambda: task.done, max_ms=PROGRESS_MS, what=what):
+            world.faults_found.append(f"the client waits for {client.waits_for}")
+        world.count("liveness checks passed", task.done)
+        return task.done
 
     def _audit(self) -> list[str]:
         """Wait for resolution, read and check everything, then cut the power and compare a second read."""

@@ -64,6 +64,7 @@ class World:
         self.machines += [self._machine(number) for number in range(plan.nodes)]
         for machine in self.cluster_nodes():
             machine.in_service = machine.number < plan.founders
+            machine.short_timeouts = plan.short_timeouts
             machine.configured_peers = range(plan.founders)
         self.damaged_batches: dict[str, float] = {}
         """By topic: until when an active segment had flipped bits. There only the consumer checks a batch's CRC."""
@@ -75,6 +76,10 @@ class World:
     @property
     def is_cluster(self) -> bool:
         return self.plan.nodes > 1
+
+    @property
+    def had_disk_errors(self) -> bool:
+        return bool(self.stats["fault: io_error"] or self.stats["fault: disk_full"])
 
     def cluster_nodes(self) -> list[ClusterMachine]:
         """Return the machines of a cluster that are in service, whether or not they are up."""

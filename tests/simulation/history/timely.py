@@ -116,6 +116,8 @@ def _check_growth(
         for read in current:
             at = bisect_right(numbers, read.begun - 1) - 1
             value = getattr(read, name)
+            if name == "last_stable" and value == UNKNOWN_OFFSET:
+                continue
             if at >= 0 and value < most[at]:
                 found.append(Violation(WENT_BACK, f"{name} of {partition}: {value} after {most[at]}"))
                 break

@@ -12,7 +12,7 @@ import errno
 import os
 import random
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from typing import Any
 
@@ -230,7 +230,7 @@ class SimFile:
 
     def append(self, buffers: Sequence[Any], position: int) -> int:
         delay_ms = self._disk.write_delay_ms(self.path)
-        if not delay_ms and not self.is_behind:
+        if not delay_ms and not self.is_behind and not self._disk.is_hung("write", self.path):
             return self.pwritev(buffers, position)
         self._check(write=True)
         if self._write_error is not None:
@@ -238,7 +238,7 @@ class SimFile:
         write = position, b"".join(buffers)
         self._queued.append(write)
         self._in_progress.append([])
-        self._disk.scheduler.call_later(delay_ms, self._appended)
+        self._disk.scheduler.call_later(delay_ms, self._disk.complete, "write", self.path, self._appended)
         return len(write[1])
 
     def _appended(self) -> None:
@@ -270,6 +270,7 @@ class SimFile:
     def _empty_queue(self) -> None:
         while self._queued and self._disk.is_alive:
             self._disk.waits.append(("write", self.path))
+            self._disk.block("write", self.path)
             self._write_queued()
 
     def drain(self) -> None:
@@ -371,6 +372,10 @@ class SimDisk:
         self.flushes_in_flight = 0
         self.most_flushes_in_flight = 0
         self.open_files: set[SimFile] = set()
+        self._hung: tuple[Collection[str], str] = (), ""
+        self._on_blocked: Callable[[], None] = lambda: None
+        self._stuck: list[Callable[[], None]] = []
+        """The completions of the background operations that hang, oldest first."""
 
     # Fault injection.
 
@@ -404,6 +409,22 @@ class SimDisk:
     def stop_failing(self) -> None:
         """Cancel all failures that `fail` has scheduled."""
         self._failures.clear()
+
+    def hang(
+        self, kinds: Collection[str], path_part: str = "", on_blocked: Callable[[], None] = lambda: None
+    ) -> None:
+        """Keep background operations from completing until `end_hang`.
+
+        Args:
+            kinds: "write" for appends, "flush" or both.
+            on_blocked: Called when the event loop itself would hang. That operation does complete.
+        """
+        self._hung, self._on_blocked = (kinds, path_part), on_blocked
+
+    def end_hang(self) -> None:
+        self._hung = (), ""
+        while self._stuck:
+            self.scheduler.call_soon(self._stuck.pop(0))
 
     def crash(
         self, seed: int, *, keep: str | Callable[[str], str] = "random", scheduler: Any = None
@@ -620,11 +641,25 @@ class SimDisk:
 
         delay = self.flush_delay_ms(path) if callable(self.flush_delay_ms) else self.flush_delay_ms
         if delay:
-            self.scheduler.call_later(delay, complete)
+            self.scheduler.call_later(delay, self.complete, kind, path, complete)
         else:
-            self.scheduler.call_soon(complete)
+            self.scheduler.call_soon(self.complete, kind, path, complete)
 
     # Internals, shared with `SimFile`.
+
+    def is_hung(self, kind: str, path: str) -> bool:
+        kinds, path_part = self._hung
+        return kind.removesuffix("_dir") in kinds and path_part in path
+
+    def complete(self, kind: str, path: str, completion: Callable[[], None]) -> None:
+        if self.is_hung(kind, path):
+            self._stuck.append(completion)
+        else:
+            completion()
+
+    def block(self, kind: str, path: str) -> None:
+        if self.is_hung(kind, path):
+            self._on_blocked()
 
     def check_alive(self) -> None:
         if not self._alive:
@@ -651,6 +686,7 @@ class SimDisk:
             raise PowerCut
 
     def flush_now(self, path: str, inode: Inode) -> None:
+        self.block("flush", path)
         self._settle(path, inode, len(inode.pending))
 
     def _settle(self, path: str, inode: Inode, covered: int) -> None:

@@ -1,0 +1,135 @@
+"""The modes of the simulator, which each turn a seed into a plan. See docs/internals/testing.md, "Modes"."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from tests.simulation.engine.cluster_plan import (
+    CHANNELS,
+    CLUSTER_FAULT_KINDS,
+    cluster_fault,
+    draw_basic,
+    draw_for,
+    slowed,
+)
+from tests.simulation.engine.mutants import planted
+from tests.simulation.engine.plan import FOREVER_MS, ActorSpec, Fault, Plan, draw_producer
+from tests.simulation.engine.simulation import Result, simulate
+
+LASTING_KINDS = (*("cut_off",) * 5, *("hung_disk",) * 3, "down", "down", "pause")
+LONG_RUN_MS = 60_000
+
+
+def draw_liveness(seed: int, nodes: int) -> Plan:
+    """Return a plan in which a minority of the nodes, or their links, fail for good."""
+    rng = random.Random(f"{seed}/liveness")
+    plan = draw_basic(seed, nodes)
+    replicas = plan.settings["default_replication_factor"]
+    minority = sorted(rng.sample(range(nodes), rng.randint(1, replicas // 2)))
+    faults = [
+        _lasting(rng, kind, node, plan)
+        for node in minority
+        for kind in rng.choices(LASTING_KINDS, k=rng.choice((1, 1, 2)))
+    ]
+    if rng.random() < 0.15:
+        at_ms = rng.randrange(plan.duration_ms)
+        faults += [lasting_cut(at_ms, node, list(range(nodes)), "out", "datagrams") for node in range(nodes)]
+    return replace(plan, actors=slowed(plan.actors, 2), faults=(*plan.faults, *faults), minority=minority)
+
+
+def lasting_cut(at_ms: int, node: int, others: list[int], ways: str, channel: str) -> Fault:
+    arguments = {"others": others, "ways": ways, "channel": channel, "holds": False, "for_ms": FOREVER_MS}
+    return Fault(at_ms, "cut_off", arguments, node)
+
+
+def _lasting(rng: random.Random, kind: str, node: int, plan: Plan) -> Fault:
+    at_ms = rng.randrange(plan.duration_ms)
+    if kind == "cut_off":
+        peers = [other for other in range(plan.nodes) if other != node]
+        others = rng.sample(peers, rng.choice((1, len(peers))))
+        return lasting_cut(at_ms, node, others, rng.choice(("both", "in", "out")), rng.choice(CHANNELS))
+    arguments = cluster_fault(rng, kind, plan.nodes, at_ms).arguments
+    return Fault(at_ms, kind, arguments | {"for_ms": FOREVER_MS}, node)
+
+
+def draw_long(seed: int, nodes: int) -> Plan:
+    """Return a minute of maintenance and faults under a light load, with the default settings and timeouts."""
+    rng = random.Random(f"{seed}/long")
+    topics: dict[str, Any] = {"shared": (4, {}), "lists": (2, {})}
+    slow = {"every_ms": 1_500, "think_ms": 300, "timeout_ms": 10_000}
+    actors = (
+        ActorSpec("writer", "writer", {"topic": "shared", **draw_producer(rng), **slow}),
+        ActorSpec("ledger", "ledger", {"topic": "lists", "partitions": [0, 1], **draw_producer(rng), **slow}),
+        ActorSpec("idempotent", "idempotent", {"topic": "shared", "every_ms": 2_000}),
+        ActorSpec("reader", "reader", {"topic": "shared", "every_ms": 2_000}),
+        ActorSpec("layout", "layout", {"topics": sorted(topics), "every_ms": 5_000}),
+        ActorSpec("maintenance", "operator", {"every_ms": 4_000}),
+    )
+    faults = []
+    for kind in rng.choices(CLUSTER_FAULT_KINDS, k=rng.choice((2, 5, 10))):
+        fault = cluster_fault(rng, kind, nodes, rng.randrange(LONG_RUN_MS))
+        if kind in ("cut_off", "pause", "down", "hung_disk"):
+            fault.arguments["for_ms"] *= 10
+        faults.append(fault)
+    return Plan(
+        seed=seed,
+        duration_ms=LONG_RUN_MS,
+        settings={"auto_create_topics": False, "repair_damaged_replicas": True},
+        knobs={},
+        flush_ms=rng.choice((0.5, 2.0)),
+        latency_ms=rng.choice((0.2, 1.0)),
+        topics=topics,
+        actors=actors,
+        faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
+        nodes=nodes,
+        short_timeouts=False,
+    )
+
+
+MODES: dict[str, Callable[[int, int], Plan]] = {
+    "safety": draw_for,
+    "liveness": draw_liveness,
+    "long": draw_long,
+}
+_MIX = {
+    ("safety", 1): 6,
+    ("safety", 3): 5,
+    ("safety", 5): 1,
+    ("liveness", 3): 6,
+    ("liveness", 5): 1,
+    ("long", 3): 1.5,
+    ("long", 5): 0.5,
+}
+"""The weight of each (mode, nodes) among the seeds of a campaign that leaves them open."""
+
+
+class Case(NamedTuple):
+    """Everything that determines a run."""
+
+    seed: int
+    nodes: int
+    mode: str = "safety"
+    mutant: str | None = None
+
+    @classmethod
+    def draw(cls, seed: int, nodes: int | None, mode: str | None, mutant: str | None) -> Case:
+        """Let the seed choose whichever of `nodes` and `mode` is None."""
+        choices = [one for one in _MIX if mode in (None, one[0]) and nodes in (None, one[1])]
+        ((mode, nodes),) = random.Random(f"{seed}/mode").choices(choices, [_MIX[one] for one in choices])
+        return cls(seed, nodes, mode, mutant)
+
+    @property
+    def command(self) -> str:
+        """The command that repeats this run."""
+        mutant = f" --mutant {self.mutant}" if self.mutant else ""
+        return f"./run simulate --seeds 1 --first-seed {self.seed} --nodes {self.nodes} --mode {self.mode}{mutant}"
+
+    def plan(self) -> Plan:
+        return MODES[self.mode](self.seed, self.nodes)
+
+    def run(self) -> Result:
+        with planted(self.mutant):
+            return simulate(self.plan())
