@@ -22,6 +22,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, PeerDirectory
+from broker.replicas.raft.peer_links import PeerLinks
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from raftish.core.membership import Membership
@@ -45,6 +46,7 @@ CANDIDACIES: Final = (PreVoteRequest, VoteRequest)
 class LocalNode(Protocol):
     """What the membership needs from the `ClusterNode`."""
 
+    links: PeerLinks
     rpc: RpcEndpoint
     leaderships: Leaderships
     metadata: MetadataGroup
@@ -112,7 +114,7 @@ class ClusterMembership:
         self.directory = PeerDirectory(
             node.rpc,
             peers,
-            env.network,
+            node.links,
             scheduler,
             recorded=self._recorded_addresses,
             members=self.members,
@@ -309,6 +311,7 @@ class ClusterMembership:
         recoveries = node.metadata.view.get(keys.RECOVERIES)
         if recoveries is not None:
             messages.append(KnownRecoveries(tuple(recoveries.value)))
+        node.links.tick()
         self.generations.tick()
         if self._ticks % FULL_ANNOUNCEMENT_TICKS == 0:
             node.view.summaries.when_refreshed(self._scheduler, self._share_leaders)

@@ -36,7 +36,8 @@ from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.peer_directory import Address, peer_endpoint
+from broker.replicas.raft.peer_directory import Address
+from broker.replicas.raft.peer_links import PeerLinks
 from broker.replicas.record_watch import RecordWatch
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -44,6 +45,7 @@ from broker.security.access import AccessControl
 from raftish.core.messages import Message, PeerPayload
 from raftish.net.datagram import Beat
 from raftish.tasks import TaskScope, sleep
+from storage.io.stall_detector import StallDetector
 from txn import keys
 from txn.store import MetaStore
 
@@ -80,9 +82,12 @@ class ClusterNode:
 
         # The cluster and its metadata.
         process_id = env.new_process_id()
-        self.rpc = peer_endpoint(env.node_id, env.network, scheduler, first_call_id=process_id)
+        stalls = StallDetector(env.disk, scheduler, config.disk_stall_timeout_ms)
+        self.links = PeerLinks(env.node_id, env.network, scheduler, env.raft_config, stalls, self, process_id)
+        self.received, self.received_beats = self.links.received, self.links.received_beats
+        self.rpc = self.links.rpc
         self.membership = ClusterMembership(env, self, process_id)
-        self.consensus = Consensus(env, self.rpc, self.membership, self)
+        self.consensus = Consensus(env, self.links, self.membership, self)
         self.host = self.consensus.host
         self.metadata: MetadataGroup = self.consensus.metadata
         self.metadata_barrier = MetadataBarrier(
@@ -281,7 +286,7 @@ class ClusterNode:
 
     # Messages from other nodes.
 
-    def received(self, number: int, message: Message) -> None:
+    def on_message(self, number: int, message: Message) -> None:
         if isinstance(message, PeerPayload):
             self.membership.receive(message.source, message.payload)
         elif (
@@ -294,7 +299,7 @@ class ClusterNode:
             self.membership.generations.is_active = True
             self.host.received(number, message)
 
-    def received_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
+    def on_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if self.membership.accepts_raft(peer):
             self.host.received_beats(peer, incarnation, beats)
 

@@ -15,9 +15,9 @@ from broker.metadata.fatal import Fatal
 from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
+from broker.replicas.raft.peer_links import PeerLinks
 from broker.replicas.raft.raft_log import LogLimits
 from raftish.host.host import Host
-from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import completion
 from txn.store import MetaStore, Options
 
@@ -39,7 +39,7 @@ class Consensus:
     """The Raft state of one node. The constructor blocks, and raises like that of `ClusterNode`."""
 
     def __init__(
-        self, env: Environment, rpc: RpcEndpoint, membership: ClusterMembership, listener: MetadataListener
+        self, env: Environment, links: PeerLinks, membership: ClusterMembership, listener: MetadataListener
     ) -> None:
         node_id, peers, disk, scheduler = env.node_id, env.peers, env.disk, env.scheduler
         self._disk = disk
@@ -52,7 +52,7 @@ class Consensus:
             replace(env.raft_config, detects_lost_entries=env.may_rebuild),
             scheduler,
             self.hard_states,
-            env.network,
+            links,
             env.jitter,
             tick_ms=env.raft_config.heartbeat_ms / 4,
         )
@@ -64,7 +64,7 @@ class Consensus:
                 disk,
                 scheduler,
                 METADATA_DIRECTORY,
-                rpc=rpc,
+                rpc=links.rpc,
                 on_lead=listener.on_metadata_lead,
                 on_follow=listener.on_metadata_follow,
                 fatal=env.fatal,

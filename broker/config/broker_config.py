@@ -149,6 +149,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """The file with the secret that all nodes share. If empty, the secret is read from $SEALOG_CLUSTER_SECRET."""
     election_timeout_ms: Positive = 1_000
     """A leader that is silent for one to two of these timeouts is replaced. Use the same value on all nodes."""
+    disk_stall_timeout_ms: Positive = 10_000
+    """A node whose disk takes longer for one operation reports it, and leaves its ranges to its peers until it ends."""
     num_partitions: Positive = 1
     auto_create_topics: bool = True
     message_max_bytes: Positive = 1_048_588

@@ -18,6 +18,7 @@ from broker.monitoring.problems import Finding, Kind
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import MetadataGroup
+from broker.replicas.raft.peer_links import PeerLinks
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -34,6 +35,7 @@ from wire.admin.cluster import Range
 class ProbedClusterNode(Protocol):
     """The parts of a `ClusterNode` that monitoring reads."""
 
+    links: PeerLinks
     topics: RangeTopics
     metadata: MetadataGroup
     replica_manager: ReplicaManager
@@ -113,6 +115,7 @@ class Probe:
             )
         for problem in self._member.cleanup.cleaner.problems:
             yield Finding(Kind.CLEANUP_FAILED, f"{node}: {problem}", f"on {node}, {problem}")
+        yield from self._member.links.findings()
         yield from self.tiering.findings()
         yield from self._rebuilds(node)
         for hosted in self.replicas.faulty():

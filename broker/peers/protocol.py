@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.peers import membership, ranges, shards, transactions, transfer
+from broker.peers import links, membership, ranges, shards, transactions, transfer
 from raftish.net.envelope import MessageCodec
 
 CODEC: Final = MessageCodec(
     [
+        links.LinkReport,
+        links.Routed,
+        links.StreamedBeats,
         membership.NodeHeartbeat,
         membership.NodeStopping,
         membership.BootstrapState,

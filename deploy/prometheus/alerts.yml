@@ -43,6 +43,22 @@ groups:
           summary: "{{ $value }} range(s) have a replica that is out of sync."
           runbook: range_under_replicated
 
+      - alert: SealogPeerLinkDegraded
+        expr: sealog_problems{kind="peer_link_degraded"} > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "TCP or UDP is blocked between {{ $labels.instance }} and {{ $value }} running peer(s)."
+          runbook: peer_link_degraded
+
+      - alert: SealogDiskStalled
+        expr: max by (job) (sealog_problems{kind="disk_stalled"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "A node's disk does not respond. `sealog cluster status` names the node."
+          runbook: disk_stalled
+
       - alert: SealogReplicaFailed
         expr: sealog_problems{kind="replica_failed"} > 0
         for: 30s

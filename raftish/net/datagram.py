@@ -23,8 +23,8 @@ from raftish.core.messages import Heartbeat, HeartbeatResponse
 from raftish.net.codec import BadMessage
 
 VERSION: Final = 3
-MAX_DATAGRAM_BYTES: Final = 1400
-"""Fits into one Ethernet frame. Further heartbeats go into another datagram."""
+MAX_DATAGRAM_BYTES: Final = 1200
+"""Needs no fragments, even in a tunnel (RFC 9000, section 14). Further heartbeats go into another datagram."""
 _HEADER: Final = struct.Struct(">2sBIIQQH")
 _BEAT: Final = struct.Struct(">QBQQQ")
 _MAGIC: Final = b"sR"

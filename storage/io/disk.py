@@ -157,6 +157,10 @@ class Disk(Protocol):
         """Run `remove` off the event loop, since freeing a large file is slow, and call `done(error)` on it."""
         ...
 
+    def oldest_operations(self) -> Sequence[object]:
+        """Return a token for the oldest pending operation of each queue. No two operations have equal tokens."""
+        ...
+
 
 def join(directory: str, name: str) -> str:
     """Return the path of `name` in `directory`, which is "" for the disk's root."""

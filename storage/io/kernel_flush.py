@@ -95,7 +95,8 @@ class KernelFlush:
         self._events = (_Event * in_flight)()
         self._no_wait = (ctypes.c_long * 2)(0, 0)
         self._free = list(range(in_flight))
-        self._ended: list[Ended | None] = [None] * in_flight
+        self._ended: dict[int, Ended] = {}
+        """The callbacks of the flushes in flight, by slot, oldest first."""
 
     def fileno(self) -> int:
         return self._eventfd
@@ -103,6 +104,11 @@ class KernelFlush:
     @property
     def outstanding(self) -> int:
         return self._in_flight - len(self._free)
+
+    @property
+    def oldest(self) -> Ended | None:
+        """The callback of the oldest flush in flight."""
+        return next(iter(self._ended.values()), None)
 
     def start(self, fd: int, ended: Ended) -> bool:
         """Submit a flush. Returns False if too many are in flight or the kernel rejects it."""
@@ -145,9 +151,7 @@ class KernelFlush:
         found: list[tuple[Ended, OSError | None]] = []
         for place in range(count):
             slot, result = events[place].data, events[place].res
-            ended = self._ended[slot]
-            assert ended is not None
-            self._ended[slot] = None
+            ended = self._ended.pop(slot)
             self._free.append(slot)
             found.append((ended, OSError(-result, os.strerror(-result)) if result < 0 else None))
         return found

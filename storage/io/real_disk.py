@@ -246,6 +246,10 @@ class RealDisk:
     def start_remove(self, path: str, done: FlushDone) -> None:
         self._writes.submit(partial(os.unlink, self._path(path)), done)
 
+    def oldest_operations(self) -> Sequence[object]:
+        queues = (self._kernel, self._threads, self._reads, self._writes)
+        return [queue.oldest for queue in queues if queue is not None and queue.oldest is not None]
+
     # Locking and shutdown.
 
     def lock(self, path: str) -> Lock:

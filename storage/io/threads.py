@@ -30,12 +30,18 @@ class Threads:
         self.is_closed = False
         self._name = name
         self._limit = limit
-        self._queue: SimpleQueue[tuple[Callable[[], None], FlushDone] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Callable[[], None], object] | None] = SimpleQueue()
         self._threads: list[threading.Thread] = []
-        self._outstanding = 0
+        self._pending: dict[object, FlushDone] = {}
+        """The callback of each unfinished job, by a token, oldest first."""
 
     def __len__(self) -> int:
         return len(self._threads)
+
+    @property
+    def oldest(self) -> object | None:
+        """The token of the oldest unfinished job."""
+        return next(iter(self._pending), None)
 
     def submit(self, work: Callable[[], None], done: FlushDone) -> None:
         """Run `work` in a thread, then call `done` on the event loop with its OSError or None.
@@ -45,18 +51,19 @@ class Threads:
         """
         if self.is_closed:
             raise OSError(errno.EBADF, "the disk is closed")
-        self._outstanding += 1
-        if len(self._threads) < min(self._outstanding, self._limit):
+        token = object()
+        self._pending[token] = done
+        if len(self._threads) < min(len(self._pending), self._limit):
             thread = threading.Thread(
                 target=self._run, name=f"{self._name}-{len(self._threads)}", daemon=True
             )
             self._threads.append(thread)
             thread.start()
-        self._queue.put((work, done))
+        self._queue.put((work, token))
 
     def _run(self) -> None:
         while (item := self._queue.get()) is not None:
-            work, done = item
+            work, token = item
             outcome: OSError | None = None
             try:
                 work()
@@ -64,13 +71,12 @@ class Threads:
                 outcome = error
             # A closed loop raises RuntimeError, and then no caller is waiting for the result.
             with contextlib.suppress(RuntimeError):
-                self.call_soon(self._finished, done, outcome)
+                self.call_soon(self._finished, token, outcome)
             # An idle thread must not keep the last job's buffers alive.
-            del item, work, done
+            del item, work
 
-    def _finished(self, done: FlushDone, outcome: OSError | None) -> None:
-        self._outstanding -= 1
-        done(outcome)
+    def _finished(self, token: object, outcome: OSError | None) -> None:
+        self._pending.pop(token)(outcome)
 
     def close(self) -> None:
         """Wait for the submitted work and stop the threads."""

@@ -172,6 +172,7 @@ def test_a_failing_seed_says_how_to_repeat_it() -> None:
         "--mutant",
         "wrong-index",
         "--no-shrink",
+        *("--first-seed", "0", "--nodes", "1", "--jobs", "2"),
     ]
     run = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert run.returncode == 1, run.stdout

@@ -21,6 +21,8 @@ const ADVICE = {
   remote_write_failed: "Nothing is lost, but local disks fill up until the object store works again.",
   remote_read_failed: "Consumers of old offsets wait until the object store works again.",
   cleanup_failed: "The partition keeps growing until this is fixed. The node's log has the details.",
+  disk_stalled: "Check the node's device and its kernel log. The node takes part again as soon as its disk responds.",
+  peer_link_degraded: "Open the peer port between these nodes for both TCP and UDP, in both directions.",
   node_unreachable: "Start the node again. If its disk is lost, start it with the same id and an empty data directory.",
   range_leaderless: "Start the nodes that hold its replicas. A majority of them must be up.",
   range_under_replicated: "The replica catches up by itself once its node is reachable.",

@@ -65,13 +65,13 @@ class ProgressCheck(Transactor):
     async def _read_end(self, topic: str, partition: int) -> None:
         """Raises Gone unless the last stable offset has reached the end of the partition."""
         end = await list_offset(self, topic, partition, committed=False, at=-1)
-        if end.error_code is not OK:
-            raise Gone(end.error_code.name)
-        found = await read_once(
-            self, self.link, topic, {partition: end.offset}, committed=True, max_wait_ms=0
-        )
-        if partition not in found or found[partition].last_stable < end.offset:
+        stable = await list_offset(self, topic, partition, committed=True, at=-1)
+        if (end.error_code, stable.error_code) != (OK, OK) or stable.offset < end.offset:
             raise Gone("the end is held back")
+        if not await read_once(
+            self, self.link, topic, {partition: end.offset}, committed=True, max_wait_ms=0
+        ):
+            raise Gone("the fetch was refused")
 
     async def _read_offset(self) -> None:
         if await fetch_offset(self, self.name, NEW_TOPIC, 0) != (OK, 0):

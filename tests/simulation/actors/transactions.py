@@ -19,7 +19,7 @@ CLUSTER_RETRIES = 30
 """Enough to outlast an election."""
 AGAIN = (ErrorCode.concurrent_transactions, ErrorCode.coordinator_load_in_progress)
 UNAVAILABLE = (ErrorCode.coordinator_not_available, ErrorCode.not_coordinator)
-"""Retriable errors that say nothing about the outcome. A single broker returns them while its shard's log has failed."""
+"""Retriable errors that say nothing about the outcome. A single broker returns them after a disk error."""
 ABORTABLE = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
 """EndTxn errors on which librdkafka and the Java client abort. The second is for versions that lack the first."""
 FENCED = (ErrorCode.producer_fenced, ErrorCode.invalid_producer_epoch)

@@ -199,6 +199,10 @@ def test_deposed_leader_rejects_writes_after_the_transaction_ended_at_its_succes
 
 def offset_fetch_after_a_late_timeout_now():
     scene = Scene()
+    # Any other node would wait for the controller, even without the barrier of its shard.
+    while (controller := scene.cluster.controller()).node_id != scene.coordinator:
+        controller.transfer_leadership(scene.coordinator)
+        scene.cluster.advance(100)
     scene.commit_offset(scene.coordinator, 10)
     successor = scene.deliver_timeout_now_late(scene.coordinator, scene.shard_group)
     scene.commit_offset(successor, 20)

@@ -25,6 +25,7 @@ from tests.simulation.engine.peers import Peers
 from txn.store import MetaStore
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
+DISK_STALL_MS = 900
 PEER_PORT = 9093
 
 
@@ -122,13 +123,14 @@ class ClusterMachine(Machine):
     def _launch(self, process: Process) -> None:
         claim(self.disk, self.number)
         self.clock = DriftingClock(process)
+        stall = {"disk_stall_timeout_ms": DISK_STALL_MS} if self.short_timeouts else {}
         env = Environment(
             self.number,
             {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers},
             self.disk,
             self.clock,
             # Unless the plan damages files, a repair could only hide a defect.
-            BrokerConfig(node_id=self.number, **{"repair_damaged_replicas": False} | self.settings),
+            BrokerConfig(node_id=self.number, **{"repair_damaged_replicas": False} | stall | self.settings),
             self,
             self.random.random,
             self._new_uuid,

@@ -89,7 +89,7 @@ def simulate(plan: Plan, *, keep_log: bool = False) -> Result:
     gc.disable()
     try:
         with quiet_logging(), turned(plan.knobs):
-            return _Run(plan, keep_log=keep_log).run()
+            return Run(plan, keep_log=keep_log).run()
     finally:
         # The run's reference cycles are all still in the youngest generation, so this frees them cheaply.
         gc.collect(0)
@@ -97,7 +97,9 @@ def simulate(plan: Plan, *, keep_log: bool = False) -> Result:
             gc.enable()
 
 
-class _Run:
+class Run:
+    """The phases of one run. A directed test may call `setup` and `makes_progress` by themselves."""
+
     def __init__(self, plan: Plan, *, keep_log: bool) -> None:
         self.plan = plan
         self.world = World(plan)
@@ -108,7 +110,7 @@ class _Run:
     def run(self) -> Result:
         world = self.world
         violations: list[str] = []
-        if self._setup() and self._play():
+        if self.setup() and self._play():
             violations = self._audit()
         return Result(
             self.plan.seed,
@@ -119,7 +121,7 @@ class _Run:
             world.trace.log,
         )
 
-    def _setup(self) -> bool:
+    def setup(self) -> bool:
         for machine in self.world.machines:
             self.nemesis.start(machine)
         setup = Setup(self.world, "setup", {})
@@ -140,7 +142,7 @@ class _Run:
         world.ending = True
         if refused:
             return False
-        if self.plan.minority and not self._makes_progress():
+        if self.plan.minority and not self.makes_progress():
             return False
         self.nemesis.heal()
         running = [task for _, task in tasks]
@@ -155,7 +157,7 @@ class _Run:
             world.faults_found.append(str([name for name, task in tasks if not task.done]))
         return done
 
-    def _makes_progress(self) -> bool:
+    def makes_progress(self) -> bool:
         """Heal only a majority of the nodes, and require that the cluster works, as TigerBeetle's simulator does."""
         world = self.world
         self.nemesis.heal(self.plan.minority)

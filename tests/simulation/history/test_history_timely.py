@@ -131,6 +131,12 @@ def test_a_watermark_below_what_was_acknowledged() -> None:
     assert kinds([*TWO, read(0, 1, (0, "a"), end=1, begun=4), *final(0, "a", "b")]) == [violations.BEHIND]
 
 
+def test_an_unknown_last_stable_offset_is_no_decrease() -> None:
+    known, later = read(0, 2, (0, "a"), (1, "b"), end=2, begun=4), read(2, 2, end=2, begun=5)
+    assert kinds([*TWO, known, replace(later, last_stable=-1), *final(0, "a", "b")]) == []
+    assert violations.WENT_BACK in kinds([*TWO, known, replace(later, last_stable=1), *final(0, "a", "b")])
+
+
 def test_only_a_deposed_leader_may_report_an_old_watermark() -> None:
     new, old = read(0, 2, (0, "a"), (1, "b"), end=2, begun=4), read(0, 1, (0, "a"), end=1, begun=5)
     last = final(0, "a", "b")

@@ -13,7 +13,7 @@ import os
 import random
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from storage.io.disk import ColdRead, FlushDone, Span
@@ -622,6 +622,9 @@ class SimDisk:
     def start_remove(self, path: str, done: FlushDone) -> None:
         self._start("remove", path, lambda: self.remove(path), done)
 
+    def oldest_operations(self) -> Sequence[object]:
+        return self._stuck[:1]
+
     def _start(self, kind: str, path: str, finish: Callable[[], None], done: FlushDone) -> None:
         assert self.scheduler is not None, "a SimDisk without a scheduler cannot flush in the background"
         self._count()
@@ -653,7 +656,7 @@ class SimDisk:
 
     def complete(self, kind: str, path: str, completion: Callable[[], None]) -> None:
         if self.is_hung(kind, path):
-            self._stuck.append(completion)
+            self._stuck.append(partial(completion))
         else:
             completion()
 
