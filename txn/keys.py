@@ -19,6 +19,7 @@ RECOVERIES = "/recoveries"
 PRODUCER_IDS = "/producer-ids"
 BROKER_CONFIGS = "/broker-config/"
 GROUP_CONFIGS = "/group-config/"
+GROUP_CONFIG_OWNERS = "/group-config-owner/"
 
 TXIDS = "/txid/"
 TXNS = "/txn/"

@@ -32,6 +32,12 @@ class Resource(StrEnum):
     BUFFERED_BYTES = "buffered_bytes"
     FETCH_SESSIONS = "fetch_sessions"
     FETCH_SESSION_PARTITIONS = "fetch_session_partitions"
+    GROUPS = "groups"
+    GROUP_MEMORY_BYTES = "group_memory_bytes"
+    OFFSET_BYTES = "offset_bytes"
+    TOPIC_PATTERNS = "topic_patterns"
+    GROUP_SETTINGS = "group_settings"
+    PARTITIONS = "partitions"
     PRODUCER_IDS = "producer_ids"
     AUDIT_BYTES = "audit_bytes"
 

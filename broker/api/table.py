@@ -177,7 +177,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ),
     ApiKey.LIST_GROUPS: Api(
         list_groups.handle,
-        requires(unless_on_cluster(DESCRIBE, list_describable(GROUP, "groups", "group_id"))),
+        requires(unless_on_cluster(DESCRIBE, list_describable(GROUP))),
         runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.SASL_HANDSHAKE: Api(sasl.handshake, PUBLIC, runs_on=RunsOn.ANY_NODE),
@@ -307,7 +307,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ),
     ApiKey.LIST_TRANSACTIONS: Api(
         list_transactions.handle,
-        requires(list_describable(TRANSACTIONAL_ID, "transaction_states", "transactional_id")),
+        requires(list_describable(TRANSACTIONAL_ID)),
         runs_on=RunsOn.ANY_NODE,
     ),
     ApiKey.CONSUMER_GROUP_HEARTBEAT: Api(

@@ -21,6 +21,7 @@ from broker.replicas.view import RangesView
 from broker.tiering.service import Tiering
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import completion
+from txn.ledger import Charges
 from txn.store import MetaStore, StoreFailed
 
 log = logging.getLogger("sealog")
@@ -49,6 +50,7 @@ class ControllerRole:
         self._env = env
         self._node = node
         self._router = router
+        self._charges = Charges(router.access.ledger)
         self._tasks: TermTasks | None = None
         """Runs all work of the controller, so that it ends with the term."""
 
@@ -70,6 +72,7 @@ class ControllerRole:
                 node.topics,
                 node.view,
                 tiering=node.tiering,
+                charges=self._charges,
                 members=node.membership.voters,
                 awaiting_metadata=node.membership.directory.awaiting_metadata,
                 peer_address=node.membership.peer_address,
@@ -103,3 +106,5 @@ class ControllerRole:
             self._router.serve_as(None)
             self._node.membership.directory.extra_addresses = {}
             tasks.end()
+            self._charges.close()
+            self._charges = Charges(self._charges.ledger)

@@ -66,6 +66,7 @@ class Coordinators:
             cluster=node.view,
             cluster_id=node.cluster_id,
             topic_access=node.access.authorizer,
+            ledger=node.access.ledger,
             new_uuid=env.new_uuid,
             rpc=node.rpc,
             stats=stats,

@@ -85,7 +85,18 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     compaction process.
     """
     groups: Positive = 10_000
-    """Consumer groups that one node coordinates. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
+    """Consumer groups that one node coordinates, including those that only have offsets. Exceeding it gives
+    GROUP_MAX_SIZE_REACHED, or INVALID_COMMIT_OFFSET_SIZE for a commit."""
+    group_memory_bytes: Positive = 256 * MIB
+    """The members, subscriptions and assignments that one node coordinates. Exceeding it gives
+    GROUP_MAX_SIZE_REACHED."""
+    offset_bytes: Positive = 1024 * MIB
+    """The committed offsets on one node, at about 500 bytes each. Exceeding it gives INVALID_COMMIT_OFFSET_SIZE."""
+    topic_patterns: Positive = 2_000
+    """The patterns that KIP-848 consumers subscribe to on one node. A principal's equal patterns in one coordinator
+    shard count once. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
+    group_settings: Positive = 10_000
+    """Consumer groups with settings of their own. Exceeding it gives POLICY_VIOLATION."""
     group_members: Positive = 2_000
     """Members of one consumer group. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     offset_metadata_bytes: Positive = 4_096

@@ -36,6 +36,7 @@ from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
+from txn.ledger import Charges, Resource
 from txn.store import Conflict, Delete, InvalidOperation, MetaStore, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 
@@ -64,6 +65,7 @@ class Controller:
         new_uuid: Callable[[], UUID],
         rpc: RpcEndpoint,
         tiering: Tiering,
+        charges: Charges,
     ) -> None:
         """`topics` must contain every topic in `store`."""
         self.scheduler = scheduler
@@ -73,7 +75,10 @@ class Controller:
         self.term = term
         self.cluster = view
         self.tiering = tiering
-        self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid)
+        self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid, charges)
+        self._charges = charges
+        for key, owner in store.scan(keys.GROUP_CONFIG_OWNERS):
+            charges.set(Resource.GROUP_SETTINGS, key, {owner.value: 1})
         self._members = members
         self._awaiting_metadata = awaiting_metadata
         self._peer_address = peer_address
@@ -193,20 +198,29 @@ class Controller:
         record = self.store.get(record_key)
         return dict(record.value) if record is not None else {}
 
-    def configure_group(self, group_id: str, values: dict[str, str], done: Done) -> None:
+    def configure_group(self, group_id: str, owner: str, values: dict[str, str], done: Done) -> None:
         """Replace a consumer group's settings with validated `values`. They apply from each member's next heartbeat.
 
         Args:
-            done: Called when the settings are durable, or with POLICY_VIOLATION if `limits.groups` other groups have
-                settings, or INVALID_REQUEST if the id is too long.
+            done: Called when the settings are durable, or with POLICY_VIOLATION if `owner` has no room for
+                more, or INVALID_REQUEST if the id is too long.
         """
-        key, limit, what = keys.group_config(group_id), self.config.limits.groups, "the group's settings"
-        if values and self.store.get(key) is None and self.store.count(keys.GROUP_CONFIGS) >= limit:
-            problem = f"at most {limit} groups (limits.groups) may have settings"
-            done(KafkaError(ErrorCode.policy_violation, problem))
-            return
+        key, owner_key, what = (
+            keys.group_config(group_id),
+            keys.GROUP_CONFIG_OWNERS + group_id,
+            "the group's settings",
+        )
         try:
-            lsn = self.store.apply([Put(key, values) if values else Delete(key)]).lsn
+            if known := self.store.get(owner_key):
+                owner = known.value
+            elif values:
+                self._charges.ledger.check(Resource.GROUP_SETTINGS, owner)
+            lsn = self.store.apply(
+                [Put(key, values), Put(owner_key, owner)] if values else [Delete(key), Delete(owner_key)]
+            ).lsn
+            self._charges.set(Resource.GROUP_SETTINGS, owner_key, {owner: 1} if values else {})
+        except KafkaError as refused:
+            done(refused)
         except InvalidOperation:
             done(KafkaError(ErrorCode.invalid_request, "the group id is too long"))
         except StoreFailed as failure:

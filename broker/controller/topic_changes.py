@@ -6,11 +6,11 @@ ranges have leaders, or after `LEADERS_MS`, because clients ask for the leaders 
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
+from typing import Any, Final
 from uuid import UUID
 
 from broker.config import topic_names, topic_settings
@@ -25,6 +25,7 @@ from storage.io.clock import Scheduler, Timer
 from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.core.id_blocks import IdBlocks
+from txn.ledger import Charges, Resource
 from txn.participant.partition import Partition
 from txn.store import ABSENT, Delete, MetaStore, Op, Put
 from wire.errors import ErrorCode, KafkaError
@@ -54,7 +55,9 @@ class ControllerTopics:
         view: RangesView,
         nodes: Callable[[], Sequence[NodeView]],
         new_uuid: Callable[[], UUID],
+        charges: Charges,
     ) -> None:
+        self._charges = charges
         self._store = store
         self._scheduler = scheduler
         self._topics = topics
@@ -68,7 +71,17 @@ class ControllerTopics:
         self._uncommitted: deque[tuple[int, RangeRecord]] = deque()
         """New ranges that `topics` does not show yet. The next topic of the same request must be placed around them."""
         self._uncommitted_usage = Usage()
-        self._uncommitted_partitions = 0
+        for key, _ in store.scan(keys.TOPICS):
+            self._charge(key)
+
+    def _charge(self, key: str) -> None:
+        """Charge the partitions in a topic's latest record to those who created them."""
+        record = self._store.get(key)
+        self._charges.set(Resource.PARTITIONS, key, _partitions_by_owner(record.value) if record else {})
+
+    def _commit(self, name: str, ops: Callable[[], list[Op]], done: Done) -> None:
+        commit(self._store, f"topic {name!r}", ops, done)
+        self._charge(keys.topic(name))
 
     # Reading.
 
@@ -89,28 +102,26 @@ class ControllerTopics:
 
     # Creating.
 
-    def check_new(self, name: str, partitions: int, config: Mapping[str, str | None]) -> dict[str, str]:
+    def check_new(
+        self, name: str, partitions: int, config: Mapping[str, str | None], owner: str = ""
+    ) -> dict[str, str]:
         """Validate a new topic and return its checked settings. Raises KafkaError."""
         topic_names.check_creatable(name)
         if self._store.get(keys.topic(name)) is not None or name in self._creating:
             raise KafkaError(ErrorCode.topic_already_exists, f"topic {name!r} already exists")
-        self._check_room(partitions, partitions)
+        self._check_room(partitions, partitions, owner)
         checked = topic_settings.validate(config)
         topic_settings.check_tiering(checked, self._topics.config, {})
         return checked
 
-    def _check_room(self, partitions: int, added: int) -> None:
+    def _check_room(self, partitions: int, added: int, owner: str) -> None:
         limits = self._topics.config.limits
         if not 0 < partitions <= limits.partitions_per_topic:
             raise KafkaError(
                 ErrorCode.invalid_partitions,
                 f"{partitions} partitions are refused: a topic has 1 to {limits.partitions_per_topic}",
             )
-        self._forget_committed()
-        if self._topics.partition_count + self._uncommitted_partitions + added > limits.partitions:
-            raise KafkaError(
-                ErrorCode.invalid_partitions, f"this cluster has its limit of {limits.partitions} partitions"
-            )
+        self._charges.ledger.check(Resource.PARTITIONS, owner, added, ErrorCode.invalid_partitions)
 
     def create(
         self,
@@ -121,13 +132,15 @@ class ControllerTopics:
         replication_factor: int = -1,
         assignment: Assignment = (),
         restored: Restored | None = None,
+        *,
+        owner: str = "",
     ) -> None:
         """Create a topic, and call `done` when it is committed and has leaders, or with the error.
 
         `assignment` must have passed `check_assignment`. Without one, the controller places the replicas.
         """
         try:
-            checked = self.check_new(name, partitions, config)
+            checked = self.check_new(name, partitions, config, owner)
         except KafkaError as refused:
             done(refused)
             return
@@ -136,6 +149,8 @@ class ControllerTopics:
 
         def ops() -> list[Op]:
             record = {"id": topic_id.bytes, "partitions": partitions, "config": checked}
+            if owner:
+                record["owners"] = {owner: partitions}
             ranges = list(
                 self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored)
             )
@@ -149,14 +164,14 @@ class ControllerTopics:
                 one(result)
 
         waiting = _Waiting(name, topic_id, partitions, created)
-        commit(self._store, f"topic {name!r}", ops, partial(self._await_leaders, waiting))
+        self._commit(name, ops, partial(self._await_leaders, waiting))
 
-    def create_or_join(self, name: str, partitions: int, done: Created) -> None:
+    def create_or_join(self, name: str, partitions: int, done: Created, owner: str) -> None:
         """Like `create`, but share the result if another request is already creating the topic."""
         if name in self._creating:
             self._creating[name].append(done)
         else:
-            self.create(name, partitions, {}, done)
+            self.create(name, partitions, {}, done, owner=owner)
 
     def _range_ops(
         self,
@@ -211,7 +226,6 @@ class ControllerTopics:
 
     def _count_uncommitted(self, record: RangeRecord, count: int) -> None:
         self._uncommitted_usage.add(record.replicas, record.replicas[0], count)
-        self._uncommitted_partitions += count * (record.last - record.first + 1)
 
     def _stored_ranges(self, topic: ReplicatedTopic) -> dict[int, RangeRecord]:
         """Return the topic's latest range records, including uncommitted and retired ones."""
@@ -263,7 +277,7 @@ class ControllerTopics:
 
     # Changing.
 
-    def check_growth(self, topic: ReplicatedTopic, count: int) -> None:
+    def check_growth(self, topic: ReplicatedTopic, count: int, owner: str) -> None:
         """Raises KafkaError: INVALID_PARTITIONS unless the topic may grow to `count` partitions."""
         have = len(topic.partitions)
         if count <= have:
@@ -271,9 +285,11 @@ class ControllerTopics:
                 ErrorCode.invalid_partitions,
                 f"topic {topic.name!r} has {have} partitions; the new count {count} must be higher",
             )
-        self._check_room(count, count - have)
+        self._check_room(count, count - have, owner)
 
-    def grow(self, topic: ReplicatedTopic, count: int, done: Done, assignment: Assignment = ()) -> None:
+    def grow(
+        self, topic: ReplicatedTopic, count: int, done: Done, assignment: Assignment = (), owner: str = ""
+    ) -> None:
         """Grow a topic to `count` partitions. The new ones get new ranges, with the topic's replication factor."""
 
         def ops() -> list[Op]:
@@ -292,8 +308,13 @@ class ControllerTopics:
             ranges = self._range_ops(
                 topic.name, topic.id, have, count - have, factor, assignment, None, wanted, existing
             )
+            owners = dict(Counter(_partitions_by_owner(record.value)) + Counter({owner: count - have}))
             return [
-                Put(keys.topic(topic.name), {**record.value, "partitions": count}, record.version),
+                Put(
+                    keys.topic(topic.name),
+                    {**record.value, "partitions": count, "owners": owners},
+                    record.version,
+                ),
                 *ranges,
             ]
 
@@ -301,7 +322,7 @@ class ControllerTopics:
             done(result if isinstance(result, KafkaError) else None)
 
         waiting = _Waiting(topic.name, topic.id, count, grown)
-        commit(self._store, f"topic {topic.name!r}", ops, partial(self._await_leaders, waiting))
+        self._commit(topic.name, ops, partial(self._await_leaders, waiting))
 
     def stored_config(self, topic: ReplicatedTopic) -> dict[str, str]:
         record = self._store.get(keys.topic(topic.name))
@@ -314,7 +335,7 @@ class ControllerTopics:
             record = stored_topic(self._store, topic)
             return [Put(keys.topic(topic.name), {**record.value, "config": config}, record.version)]
 
-        commit(self._store, f"topic {topic.name!r}", ops, done)
+        self._commit(topic.name, ops, done)
 
     def delete(self, topic: ReplicatedTopic, done: Done) -> None:
         """Delete the topic's records. Each node then deletes its replicas."""
@@ -325,4 +346,8 @@ class ControllerTopics:
             ranges = map(keys.replicated_range, self._stored_ranges(topic))
             return [*(Delete(key(topic.name)) for key in named), *map(Delete, ranges)]
 
-        commit(self._store, f"topic {topic.name!r}", ops, done)
+        self._commit(topic.name, ops, done)
+
+
+def _partitions_by_owner(record: Mapping[str, Any]) -> Mapping[str, int]:
+    return record.get("owners") or {"": record["partitions"]}

@@ -30,7 +30,6 @@ def group_config(config: BrokerConfig) -> GroupConfig:
         min_session_timeout_ms=config.group_min_session_timeout_ms,
         max_session_timeout_ms=config.group_max_session_timeout_ms,
         initial_rebalance_delay_ms=config.group_initial_rebalance_delay_ms,
-        max_groups=limits.groups,
         max_members_per_group=limits.group_members,
     )
 

@@ -142,7 +142,9 @@ class OffsetParticipant:
             self.join(request.transactional_id, producer, group_id, joined, implicit=True)
             return
         offsets = {
-            (UUID(bytes=one.topic_id), one.partition): Offset(one.offset, one.leader_epoch, one.metadata)
+            (UUID(bytes=one.topic_id), one.partition): Offset(
+                one.offset, one.leader_epoch, one.metadata, request.owner
+            )
             for one in request.offsets
         }
         self.hold(writer, group_id, offsets, done)

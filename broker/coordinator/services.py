@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Protocol
 from uuid import UUID
 
 from broker.config.broker_settings import BrokerSettings
 from broker.coordinator.producer_ids import ProducerIds
 from broker.groups.consumer.topics import TopicAccess
-from broker.groups.usage import GroupUsage
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.exchange import Exchange
@@ -18,12 +16,7 @@ from broker.replicas.view import RangesView
 from raftish.net.rpc import RpcEndpoint
 from txn.core.node import NodeTotals
 from txn.core.stats import TransactionStats
-
-
-class Totals(NodeTotals, Protocol):
-    def groups_outside(self, number: int) -> GroupUsage:
-        """Return what the consumer groups of all shards but this one use."""
-        ...
+from txn.ledger import Ledger
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -38,10 +31,11 @@ class NodeServices:
     lacks_deletion: Callable[[], bool]
     """Returns whether a peer has reported the deletion of a topic that this node has yet to apply."""
     topic_access: TopicAccess
+    ledger: Ledger
     new_uuid: Callable[[], UUID]
     rpc: RpcEndpoint
     stats: TransactionStats
-    totals: Totals
+    totals: NodeTotals
     producer_ids: ProducerIds
     routes: Exchange
     shard_of: Callable[[str], int]

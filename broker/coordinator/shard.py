@@ -14,18 +14,23 @@ from broker.coordinator.offset_participant import OffsetParticipant
 from broker.coordinator.services import NodeServices
 from broker.coordinator.sink_offsets import SinkOffsets
 from broker.groups import Groups
+from broker.groups.budget import Budget
 from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
-from broker.groups.offsets import GroupOffsets
+from broker.groups.offsets import GroupOffsets, OffsetBudget
 from broker.groups.pending_offsets import PendingOffsets
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
 from txn.coordinator.load import load_coordinator
+from txn.ledger import Charges
 from txn.retry import AGAIN_MS
 from txn.store import MetaStore
 from wire.errors import KafkaError
+
+MEMBER_ID_PREFIX_CHARS = 1_000
+"""A member id begins with a name that the client chooses, and must still fit into a response."""
 
 
 class CoordinatorShard:
@@ -76,7 +81,9 @@ class CoordinatorShard:
         self.sink_offsets = SinkOffsets(
             self.coordinator, scheduler, services.rpc, services.shard_of, services.shard_leader
         )
-        self.offsets = GroupOffsets(store, self.topics, PendingOffsets(store, scheduler, term, loss_term))
+        self._budget = Budget(Charges(services.ledger))
+        pending = PendingOffsets(store, scheduler, term, loss_term, OffsetBudget(store, self._budget))
+        self.offsets = GroupOffsets(store, self.topics, pending)
         self.participant = OffsetParticipant(
             store,
             scheduler,
@@ -116,6 +123,7 @@ class CoordinatorShard:
     def close(self) -> None:
         """Stop the shard's part in the commit protocol. The caller ends the scheduler."""
         self.participant.protocol.close()
+        self._budget.charges.close()
 
     # Transactions.
 
@@ -138,16 +146,18 @@ class CoordinatorShard:
     # Consumer groups.
 
     def _load_groups(self) -> None:
-        stored = GroupStore(self.store, self.scheduler, self.arm_group_timer)
+        stored = GroupStore(self.store, self.scheduler, self.arm_group_timer, self._budget.charges)
         self.groups = groups = Groups(
             configs.group_config(self.config),
             configs.consumer_config(self.config),
             self.topics,
             access=self._services.topic_access,
-            new_member_id=lambda client_id: f"{client_id}-{self._services.new_uuid()}",
+            new_member_id=lambda client_id: (
+                f"{client_id[:MEMBER_ID_PREFIX_CHARS]}-{self._services.new_uuid()}"
+            ),
             store=stored.change,
             overrides=partial(configs.with_group_settings, self.settings),
-            elsewhere=partial(self._services.totals.groups_outside, self.number),
+            budget=self._budget,
         )
         groups.load(stored.load(), self.scheduler.monotonic_ms())
         self.arm_group_timer()
@@ -155,7 +165,7 @@ class CoordinatorShard:
             self.topics,
             self.offsets,
             groups.describe,
-            lambda: [group.group_id for group in groups.list_groups()],
+            groups.group_ids,
             lambda group_id: groups.delete(group_id, lambda _: None),
             stored.empty_since_ms,
         )

@@ -120,7 +120,10 @@ class SinkOffsets:
             enlist = coordinator.multi_producer.enlist
             enlisted = await _result(partial(enlist, sink, batch, attempt, generation, timeout_ms, member))
             if not enlisted.repeated:
-                await gather(self._hold(member, group_id, of_group) for group_id, of_group in offsets.items())
+                await gather(
+                    self._hold(member, group_id, of_group, init.owner)
+                    for group_id, of_group in offsets.items()
+                )
                 await _result(partial(coordinator.ends.end, *member, True, bump=True))
         except KafkaError as error:
             if error.code not in _INTERRUPTED:
@@ -130,14 +133,16 @@ class SinkOffsets:
             raise KafkaError(ErrorCode.coordinator_not_available, message) from error
         return member
 
-    async def _hold(self, member: Winner, group_id: str, offsets: Offsets) -> None:
+    async def _hold(self, member: Winner, group_id: str, offsets: Offsets, owner: str) -> None:
         shard = self._shard_of(group_id)
         every = [
             SinkOffset(topic_id.bytes, index, one.offset, one.leader_epoch, one.metadata)
             for (topic_id, index), one in offsets.items()
         ]
         for start in range(0, len(every), OFFSETS_PER_REQUEST):
-            request = SinkOffsetsRequest(shard, *member, group_id, every[start : start + OFFSETS_PER_REQUEST])
+            request = SinkOffsetsRequest(
+                shard, *member, group_id, every[start : start + OFFSETS_PER_REQUEST], owner
+            )
             try:
                 answer = await self._rpc.call(partial(self._shard_leader, shard), request, _RETRY)
             except RpcFailed as error:

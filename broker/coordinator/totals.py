@@ -1,4 +1,4 @@
-"""Sums over the shards of a node, to which the limits of transactions and consumer groups apply.
+"""Sums over the shards of a node, to which the limits of transactions apply.
 
 The sums are computed when a limit is checked, so a shard that moves away has nothing to give back. A shard that
 arrives may take the node over a limit, which then refuses only what is new.
@@ -7,11 +7,10 @@ arrives may take the node over a limit, which then refuses only what is new.
 from __future__ import annotations
 
 from broker.coordinator.manager import ShardManager
-from broker.groups.usage import GroupUsage
 
 
 class ShardTotals:
-    """Implements `broker.coordinator.services.Totals`."""
+    """Implements `txn.core.node.NodeTotals`."""
 
     def __init__(self, shards: ShardManager) -> None:
         self._shards = shards
@@ -30,7 +29,3 @@ class ShardTotals:
 
     def sinks(self) -> int:
         return sum(shard.coordinator.multi_producer.sink_count() for shard in self._shards)
-
-    def groups_outside(self, number: int) -> GroupUsage:
-        others = [shard.groups.usage() for shard in self._shards if shard.number != number]
-        return GroupUsage(*map(sum, zip(*others, strict=True)))

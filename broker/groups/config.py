@@ -27,23 +27,14 @@ class GroupConfig:
     The member cannot heartbeat yet, so this timeout is the only way to detect that its client has died.
     """
 
-    max_groups: int = 20_000
-    """Limit on all groups, empty ones included. A join that would exceed it gets GROUP_MAX_SIZE_REACHED."""
-
     max_members_per_group: int = 5_000
     """Kafka's group.max.size. The same limit applies separately to pending member ids (KIP-394)."""
-
-    max_memory_bytes: int = 256 * 1024 * 1024
-    """Memory budget for the ids, protocol metadata and assignments of all members of all groups.
-
-    A join or an assignment that would exceed it is rejected with GROUP_MAX_SIZE_REACHED.
-    """
 
     def __post_init__(self) -> None:
         if not 0 < self.min_session_timeout_ms <= self.max_session_timeout_ms:
             raise ValueError("need 0 < min_session_timeout_ms <= max_session_timeout_ms")
         if self.initial_rebalance_delay_ms < 0:
             raise ValueError("initial_rebalance_delay_ms must not be negative")
-        for name in ("new_member_join_timeout_ms", "max_groups", "max_members_per_group", "max_memory_bytes"):
+        for name in ("new_member_join_timeout_ms", "max_members_per_group"):
             if getattr(self, name) <= 0:
                 raise ValueError(f"{name} must be positive")

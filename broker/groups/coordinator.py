@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from broker.groups.budget import Budget
 from broker.groups.config import GroupConfig
 from broker.groups.group import Group
 from broker.groups.join import Joiner
@@ -38,7 +39,6 @@ from broker.groups.outbox import Outbox
 from broker.groups.rebalance import Rebalancer, Store, store_error, sync_result
 from broker.groups.record import read_record
 from broker.groups.states import GroupState
-from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode
 
 
@@ -58,10 +58,10 @@ class GroupCoordinator:
         *,
         new_member_id: Callable[[str], str],
         store: Store,
-        elsewhere: Elsewhere = GroupUsage,
+        budget: Budget,
     ) -> None:
         self._outbox = Outbox()
-        self.rebalancer = Rebalancer(config, store, self._outbox, elsewhere)
+        self.rebalancer = Rebalancer(config, store, self._outbox, budget)
         """The state that this coordinator shares with the consumer protocol."""
         self._joiner = Joiner(self.rebalancer, new_member_id)
         self._groups = self.rebalancer.groups

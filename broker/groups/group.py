@@ -9,34 +9,20 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 
+from broker.groups.budget import Budget
 from broker.groups.deadlines import Deadline
 from broker.groups.messages import JoinedMember, JoinReply, JoinResult, Protocols, SyncReply
 from broker.groups.states import TRANSITIONS, GroupState, ImpossibleTransition
-from broker.groups.usage import Elsewhere, GroupUsage
 from wire.errors import ErrorCode
 
 MEMBER_OVERHEAD_BYTES = 1024
 """A generous estimate of a member's memory use, excluding its strings and bytes."""
 
+PROTOCOL_BYTES = 128
+"""The memory of one of a member's protocols, excluding its name and metadata."""
+
 PENDING_BYTES = 512
 """Estimated memory use of a pending member id (KIP-394)."""
-
-
-class Budget:
-    """The memory budget shared by all groups. It is advisory: callers check `fits` before they allocate."""
-
-    __slots__ = ("elsewhere", "limit_bytes", "used_bytes")
-
-    def __init__(self, limit_bytes: int, elsewhere: Elsewhere = GroupUsage) -> None:
-        self.elsewhere = elsewhere
-        self.limit_bytes = limit_bytes
-        self.used_bytes = 0
-
-    def fits(self, extra_bytes: int) -> bool:
-        return (
-            extra_bytes <= 0
-            or self.used_bytes + self.elsewhere().memory_bytes + extra_bytes <= self.limit_bytes
-        )
 
 
 class Member:
@@ -50,6 +36,7 @@ class Member:
         "is_new",
         "join_reply",
         "member_id",
+        "owner",
         "protocols",
         "rebalance_timeout_ms",
         "session",
@@ -68,7 +55,9 @@ class Member:
         rebalance_timeout_ms: int,
         protocols: Iterable[tuple[str, bytes]],
         assignment: bytes = b"",
+        owner: str = "",
     ) -> None:
+        self.owner = owner
         self.member_id = member_id
         self.group_instance_id = group_instance_id
         self.client_id = client_id
@@ -111,7 +100,8 @@ class Member:
 class Group:
     """A classic group: its members in join order, its current generation and its leader."""
 
-    def __init__(self, group_id: str, budget: Budget) -> None:
+    def __init__(self, group_id: str, budget: Budget, owner: str = "") -> None:
+        self.owner = owner
         self.group_id = group_id
         self.state = GroupState.EMPTY
         self.generation_id = 0
@@ -122,6 +112,7 @@ class Group:
         self.static_ids: dict[str, str] = {}
         self.pending: dict[str, Deadline] = {}
         """Member ids that were issued but have not joined yet (KIP-394), with their deadlines."""
+        self.pending_owners: dict[str, str] = {}
         self.unsynced: set[str] = set()
         """Members of this generation that have not sent SyncGroup."""
         self.storing_generation: int | None = None
@@ -207,24 +198,27 @@ class Group:
         protocols: Iterable[tuple[str, bytes]],
         session_timeout_ms: int,
         rebalance_timeout_ms: int,
+        owner: str,
     ) -> None:
         """Update a member's protocols and timeouts from a new JoinGroup."""
         self._count(member, -1)
+        member.owner = owner
         member.protocols = tuple(protocols)
         member.session_timeout_ms = session_timeout_ms
         member.rebalance_timeout_ms = rebalance_timeout_ms if rebalance_timeout_ms > 0 else session_timeout_ms
         self._count(member, 1)
 
-    def add_pending(self, member_id: str, deadline: Deadline) -> None:
+    def add_pending(self, member_id: str, deadline: Deadline, owner: str) -> None:
         """Register an issued member id. The client must join with it before `deadline`."""
         self.pending[member_id] = deadline
-        self._budget.used_bytes += PENDING_BYTES
+        self.pending_owners[member_id] = owner
+        self._budget.add_memory(owner, PENDING_BYTES + len(member_id))
 
     def remove_pending(self, member_id: str) -> Deadline | None:
         """Remove a pending member id and return its deadline, or None if the id was not pending."""
         deadline = self.pending.pop(member_id, None)
         if deadline is not None:
-            self._budget.used_bytes -= PENDING_BYTES
+            self._budget.add_memory(self.pending_owners.pop(member_id), -PENDING_BYTES - len(member_id))
         return deadline
 
     def find(self, member_id: str, group_instance_id: str | None) -> Member | None:
@@ -336,16 +330,17 @@ class Group:
 
     def assign(self, assignments: Mapping[str, bytes]) -> None:
         """Set every member's assignment. Members missing from `assignments` get an empty one."""
-        self._budget.used_bytes += self.assignment_growth_bytes(assignments)
         for member_id, member in self.members.items():
-            member.assignment = assignments.get(member_id, b"")
+            assignment = assignments.get(member_id, b"")
+            self._budget.add_memory(member.owner, len(assignment) - len(member.assignment))
+            member.assignment = assignment
 
     def _count(self, member: Member, sign: int) -> None:
         for name in member.protocol_names:
             self._support[name] += sign
             if not self._support[name]:
                 del self._support[name]
-        self._budget.used_bytes += sign * member.size_bytes
+        self._budget.add_memory(member.owner, sign * member.size_bytes)
 
 
 def _unbound(now_ms: int) -> None:
@@ -353,5 +348,5 @@ def _unbound(now_ms: int) -> None:
 
 
 def protocols_size_bytes(protocols: Sequence[tuple[str, bytes]]) -> int:
-    """Return the total size of the protocol names and metadata."""
-    return sum(len(name) + len(metadata) for name, metadata in protocols)
+    """Return the estimated memory use of the protocols."""
+    return sum(PROTOCOL_BYTES + len(name) + len(metadata) for name, metadata in protocols)

@@ -8,8 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from broker.groups import GroupChange, GroupRecord, StoredGroup
+from broker.groups.record import bytes_by_owner
 from storage.io.clock import Scheduler
 from txn import keys
+from txn.ledger import Charges, Resource
 from txn.store import Delete, LimitExceeded, MetaStore, Op, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 
@@ -21,7 +23,10 @@ class GroupStore:
         stored: Called after each change's `done` callback, which may have set a new deadline.
     """
 
-    def __init__(self, store: MetaStore, scheduler: Scheduler, stored: Callable[[], None]) -> None:
+    def __init__(
+        self, store: MetaStore, scheduler: Scheduler, stored: Callable[[], None], charges: Charges
+    ) -> None:
+        self._charges = charges
         self._store = store
         self._scheduler = scheduler
         self._stored = stored
@@ -41,7 +46,13 @@ class GroupStore:
                 group.assignments[member_id] = record.value
             else:
                 group.state = record.value
+                self._charge(group_id, record.value)
         return found
+
+    def _charge(self, group_id: str, state: GroupRecord | None) -> None:
+        """The records of a KIP-848 group always match its members, whose estimate includes them."""
+        sizes = {} if state is None or StoredGroup(state).is_consumer_group else bytes_by_owner(state)
+        self._charges.set(Resource.GROUP_MEMORY_BYTES, group_id, sizes)
 
     def change(self, group_id: str, change: GroupChange, done: Callable[[Exception | None], None]) -> None:
         """Apply a change atomically. Calls `done(None)` once it is durable, or `done(error)` on failure."""
@@ -63,6 +74,7 @@ class GroupStore:
         except LimitExceeded as refused:
             done(KafkaError(ErrorCode.record_list_too_large, str(refused)))
             return
+        self._charge(group_id, state)
 
         def stored(error: Exception | None) -> None:
             done(error)

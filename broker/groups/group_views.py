@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from broker.groups import ConsumerGroupState, GroupDescription, GroupOverview, Groups, GroupState
-from broker.groups.consumer.embedded import MalformedProtocol, read_subscription
+from broker.groups.consumer.embedded import Allowance, MalformedProtocol, read_subscription
 from broker.groups.offsets import GroupOffsets
 
 CONSUMER_PROTOCOL = "consumer"
@@ -59,7 +59,10 @@ def subscribed_topics(group: GroupDescription) -> frozenset[str] | None:
         return group.topics
     if group.protocol_type != CONSUMER_PROTOCOL or group.state is not GroupState.STABLE:
         return None
+    allowance = Allowance()
     try:
-        return frozenset().union(*(read_subscription(member.metadata).topics for member in group.members))
+        return frozenset().union(
+            *(read_subscription(member.metadata, allowance).topics for member in group.members)
+        )
     except MalformedProtocol:
         return None

@@ -9,9 +9,11 @@ Times are in milliseconds of a monotonic clock.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from uuid import UUID
 
+from broker.groups.budget import Budget
 from broker.groups.config import GroupConfig
 from broker.groups.consumer import queries
 from broker.groups.consumer.classic_members import ClassicMembers
@@ -20,6 +22,7 @@ from broker.groups.consumer.core import ChangeStore, Core
 from broker.groups.consumer.embedded import PROTOCOL_TYPE
 from broker.groups.consumer.group import ConsumerGroup, GroupChange
 from broker.groups.consumer.heartbeat import Heartbeats
+from broker.groups.consumer.member import PatternSubscriber
 from broker.groups.consumer.messages import ConsumerGroupDescription, HeartbeatReply, HeartbeatRequest
 from broker.groups.consumer.migration import REBALANCE_KEY, Migration
 from broker.groups.consumer.record import StoredGroup, read_group
@@ -34,6 +37,7 @@ from broker.groups.messages import (
     JoinRequest,
     LeaveRequest,
     LeaveResult,
+    LeavingMember,
     MemberDescription,
     SyncReply,
     SyncRequest,
@@ -41,8 +45,7 @@ from broker.groups.messages import (
 )
 from broker.groups.rebalance import store_error
 from broker.groups.states import GroupState
-from broker.groups.usage import Elsewhere, GroupUsage
-from wire.errors import ErrorCode
+from wire.errors import ErrorCode, KafkaError
 
 
 class Groups:
@@ -66,17 +69,16 @@ class Groups:
         new_member_id: Callable[[str], str],
         store: ChangeStore,
         overrides: Overrides = lambda _group_id, defaults: defaults,
-        elsewhere: Elsewhere = GroupUsage,
+        budget: Budget,
     ) -> None:
         self._classic = GroupCoordinator(
             config,
             new_member_id=new_member_id,
             store=lambda group_id, record, done: store(group_id, GroupChange(record, whole=True), done),
-            elsewhere=elsewhere,
+            budget=budget,
         )
         self._shared = self._classic.rebalancer
         self._consumer = Core(consumer_config, self._shared, topics, access, store, overrides)
-        self._shared.consumer_groups = self._consumer.groups
         migration = Migration(self._consumer, self._shared)
         self._heartbeats = Heartbeats(self._consumer, migration, new_member_id)
         self._classic_members = ClassicMembers(self._consumer, migration, new_member_id)
@@ -122,6 +124,25 @@ class Groups:
         with self._shared.outbox:
             self._shared.advance(now_ms)
             self._heartbeats.heartbeat(request, reply)
+
+    def consumer_heartbeat_in_steps(
+        self, request: HeartbeatRequest, now_ms: Callable[[], int], reply: HeartbeatReply
+    ) -> Iterator[int]:
+        """Like `consumer_heartbeat`, but first match the group's patterns, yielding the cost in microseconds."""
+        patterns, group = self._consumer.patterns, self._consumer.groups.get(request.group_id)
+        if group is not None and group.topics_seen != patterns.changes:
+            yield from patterns.refresh(group.pattern_subscribers)
+        new = PatternSubscriber(request.pattern or "", request.principal, request.client_host)
+        if not new.pattern:
+            self.consumer_heartbeat(request, now_ms(), reply)
+            return
+        with ExitStack() as stack:
+            with suppress(KafkaError):  # The heartbeat reports it, after the checks that Kafka makes first.
+                patterns.check(new, request.owner)
+                patterns.acquire(new, request.owner)
+                stack.callback(patterns.release, new)
+                yield from patterns.refresh([new])
+            self.consumer_heartbeat(request, now_ms(), reply)
 
     def is_classic(self, group_id: str) -> bool:
         """Return whether the group is classic and has members, so that a joining KIP-848 member would upgrade it."""
@@ -226,12 +247,21 @@ class Groups:
 
     # -- administration
 
-    def usage(self) -> GroupUsage:
-        return GroupUsage(
-            len(self._shared.groups) + len(self._consumer.groups),
-            self._shared.budget.used_bytes,
-            len(self._consumer.patterns),
-        )
+    def group_ids(self) -> list[str]:
+        """Return the groups that have or had members."""
+        return [*self._shared.groups, *self._consumer.groups]
+
+    def evict(self, group_id: str, owner: str, now_ms: int) -> int:
+        """Remove the members and pending member ids of `owner` from a group, and return their number."""
+        owners: dict[str, str] = {}
+        if classic := self._shared.groups.get(group_id):
+            owners = classic.pending_owners | {name: one.owner for name, one in classic.members.items()}
+        elif group := self._consumer.groups.get(group_id):
+            owners = {name: one.profile.owner for name, one in group.members.items()}
+        leaving = [LeavingMember(member_id=name) for name in owners if owners[name] == owner]
+        if leaving:
+            self.leave(LeaveRequest(group_id=group_id, members=leaving), now_ms)
+        return len(leaving)
 
     def list_groups(self) -> list[GroupOverview]:
         """Return every group that has or had members. Groups that only have offsets are not included."""

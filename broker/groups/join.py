@@ -37,9 +37,9 @@ class Joiner:
         if group is None:
             if request.member_id:
                 return self._refuse(reply, ErrorCode.unknown_member_id, request.member_id)
-            if self._rebalancer.is_full():
+            if self._rebalancer.budget.group_refusal(request.group_id, request.owner):
                 return self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
-            group = self._rebalancer.adopt(Group(request.group_id, self._rebalancer.budget))
+            group = self._rebalancer.adopt(Group(request.group_id, self._rebalancer.budget, request.owner))
         self._join_group(group, request, reply)
         self._rebalancer.forget_if_unused(group)
         return None
@@ -83,8 +83,14 @@ class Joiner:
 
     def _has_memory(self, member: Member | None, request: JoinRequest) -> bool:
         size_bytes = protocols_size_bytes(request.protocols)
-        size_bytes += MEMBER_OVERHEAD_BYTES if member is None else -protocols_size_bytes(member.protocols)
-        return self._rebalancer.budget.fits(size_bytes)
+        if member is not None and member.owner == request.owner and request.member_id:
+            size_bytes -= protocols_size_bytes(member.protocols)
+        else:
+            # The member id repeats one of the two ids.
+            size_bytes += MEMBER_OVERHEAD_BYTES + 2 * (
+                len(request.client_id) + len(request.group_instance_id or "")
+            )
+        return not self._rebalancer.budget.memory_refusal(request.owner, size_bytes)
 
     # -- new members
 
@@ -92,7 +98,7 @@ class Joiner:
         if len(group.pending) >= self._rebalancer.config.max_members_per_group:
             return self._refuse(reply, ErrorCode.group_max_size_reached, NO_MEMBER_ID)
         member_id = self._new_member_id(request.client_id)
-        self._rebalancer.add_pending(group, member_id, request.session_timeout_ms)
+        self._rebalancer.add_pending(group, member_id, request.session_timeout_ms, request.owner)
         return self._refuse(reply, ErrorCode.member_id_required, member_id)
 
     def _add(self, group: Group, member_id: str, request: JoinRequest, reply: JoinReply) -> None:
@@ -130,7 +136,9 @@ class Joiner:
         return None
 
     def _hold(self, group: Group, member: Member, request: JoinRequest, reply: JoinReply) -> None:
-        group.update(member, request.protocols, request.session_timeout_ms, request.rebalance_timeout_ms)
+        group.update(
+            member, request.protocols, request.session_timeout_ms, request.rebalance_timeout_ms, request.owner
+        )
         superseded = group.hold_join(member, reply)
         if superseded is not None:
             self._refuse(superseded, ErrorCode.rebalance_in_progress, member.member_id)
@@ -196,4 +204,5 @@ def _new_member(member_id: str, request: JoinRequest) -> Member:
         session_timeout_ms=request.session_timeout_ms,
         rebalance_timeout_ms=request.rebalance_timeout_ms,
         protocols=request.protocols,
+        owner=request.owner,
     )

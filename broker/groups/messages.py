@@ -35,6 +35,8 @@ class JoinRequest:
     """The id of a static member, which stays the same across restarts (KIP-345)."""
     client_id: str = ""
     client_host: str = ""
+    owner: str = ""
+    """Who is charged for the member."""
     session_timeout_ms: int
     rebalance_timeout_ms: int = -1
     """If zero or negative, the session timeout is used. Version 0 has no such field."""

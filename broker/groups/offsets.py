@@ -7,9 +7,10 @@ removes them.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from broker.groups.budget import Budget
 from broker.groups.consumer.topics import TopicSource
 from broker.groups.pending_offsets import (
     OFFSETS_PER_BATCH,
@@ -18,12 +19,65 @@ from broker.groups.pending_offsets import (
     PartitionId,
     PendingOffsets,
     committed_op,
+    stored_offset,
 )
 from txn import keys
-from txn.store import Delete, MetaStore, Op
+from txn.ledger import Resource
+from txn.store import Delete, LimitExceeded, MetaStore, Op, Options, Record
 from txn.transaction import TopicPartition
 
+_MAX_KEY_BYTES: Final = Options().max_key_bytes
 _PAGE_KEYS: Final = 500
+OFFSET_BYTES: Final = 500
+"""The memory of a stored offset, beside its group id and its metadata."""
+
+
+class OffsetBudget:
+    """Charges the committed and pending offsets of one shard to their owners, starting with those in `store`."""
+
+    def __init__(self, store: MetaStore, budget: Budget) -> None:
+        self._store = store
+        self._budget = budget
+        for key, record in store.scan(keys.GROUPS):
+            group_id, rest = keys.parse_group(key)
+            if rest.startswith(keys.OFFSET_PART):
+                self.count(group_id, stored_offset(record.value), 1)
+
+    def check(self, group_id: str, offsets: Offsets, *, replaces: bool) -> None:
+        """Raise LimitExceeded unless one owner's offsets fit. With `replaces`, they free the ones they overwrite."""
+        if len(keys.group_offsets(group_id)) > _MAX_KEY_BYTES:
+            raise LimitExceeded("the group id is too long")  # Before a key is built for each offset.
+        ledger, owner, growth = self._budget.ledger, "", 0
+        for offset in offsets.values():
+            owner, growth = offset.owner, growth + _size_bytes(group_id, offset)
+        if replaces and growth > ledger.room(Resource.OFFSET_BYTES, owner):
+            records = (self._store.get(keys.group_offset(group_id, *at)) for at in offsets)
+            replaced = (stored_offset(record.value) for record in records if record is not None)
+            growth -= sum(_size_bytes(group_id, one) for one in replaced if one.owner == owner)
+        if reason := self._budget.group_refusal(group_id, owner) or ledger.refusal(
+            Resource.OFFSET_BYTES, owner, growth
+        ):
+            raise LimitExceeded(reason)
+
+    def count(self, group_id: str, offset: Offset, sign: int) -> None:
+        """Charge for an offset (1), or give it back (-1)."""
+        self._budget.add_references(group_id, offset.owner, sign)
+        self._budget.charges.add(Resource.OFFSET_BYTES, offset.owner, sign * _size_bytes(group_id, offset))
+
+    def changed(self, before: Mapping[str, Record | None]) -> None:
+        """Account for a batch, given the records that its committed offsets had before."""
+        for key, old in before.items():
+            new = self._store.get(key)
+            if old and new and old.value[2] == new.value[2] and old.value[4:] == new.value[4:]:
+                continue  # The usual commit changes neither the metadata nor the owner.
+            for record, sign in ((new, 1), (old, -1)):
+                if record is not None:
+                    self.count(keys.parse_group(key)[0], stored_offset(record.value), sign)
+
+
+def _size_bytes(group_id: str, offset: Offset) -> int:
+    # Escaping can triple the id in the key.
+    return OFFSET_BYTES + 3 * len(group_id.encode()) + len(offset.metadata.encode())
 
 
 class GroupOffsets:
@@ -103,7 +157,9 @@ class GroupOffsets:
             after, limit = page[-1][0], _PAGE_KEYS
 
     def commit(self, group_id: str, offsets: Offsets, now_ms: int) -> int:
-        """Commit offsets outside a transaction, and return the lsn. Raises StoreFailed."""
+        """Commit offsets outside a transaction, and return the lsn. Raises StoreFailed or InvalidOperation."""
+        if self.pending.charges is not None:
+            self.pending.charges.check(group_id, offsets, replaces=True)
         ops = [committed_op(group_id, at, offset, now_ms) for at, offset in offsets.items()]
         return self.pending.supersede(group_id, offsets, ops, keep_open=False)
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
-from typing import Final
+from typing import Any, Final, Protocol
 from uuid import UUID
 
 from msgspec import Struct
@@ -22,7 +22,7 @@ from txn import keys
 from txn.keys import TxnKey
 from txn.messages import RETRY_MS, Scope
 from txn.participant.participant import Written
-from txn.store import Delete, MetaStore, Op, Put, StoreFailed
+from txn.store import Delete, MetaStore, Op, Put, Record, StoreFailed
 
 OFFSETS_PER_BATCH: Final = 500
 """Keeps the batches that resolve a large transaction, or delete many offsets, below the store's size limit."""
@@ -37,9 +37,21 @@ class Offset(Struct, frozen=True, array_like=True):
     offset: int
     leader_epoch: int
     metadata: str
+    owner: str = ""
+    """Who is charged for it."""
 
 
 Offsets = Mapping[PartitionId, Offset]
+
+
+class OffsetCharges(Protocol):
+    """See `broker.groups.offsets.OffsetBudget`."""
+
+    def check(self, group_id: str, offsets: Offsets, *, replaces: bool) -> None: ...
+
+    def count(self, group_id: str, offset: Offset, sign: int) -> None: ...
+
+    def changed(self, before: Mapping[str, Record | None]) -> None: ...
 
 
 class _Held(Struct, eq=False):
@@ -55,7 +67,15 @@ class _Held(Struct, eq=False):
 class PendingOffsets:
     """Implements `txn.participant.participant.ParticipantLog` for one term of a shard's leader."""
 
-    def __init__(self, store: MetaStore, scheduler: Scheduler, term: int, loss_term: int) -> None:
+    def __init__(
+        self,
+        store: MetaStore,
+        scheduler: Scheduler,
+        term: int,
+        loss_term: int,
+        charges: OffsetCharges | None = None,
+    ) -> None:
+        self.charges = charges
         self._store = store
         self._scheduler = scheduler
         self._term = term
@@ -74,8 +94,8 @@ class PendingOffsets:
         """Orders the pending offsets of one partition across a change of leader."""
         for key, record in sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3]):
             transaction, group_id, topic_id, index = keys.parse_pending_offset(key)
-            *offset, self._position = record.value
-            self._add(_Held(transaction, group_id, (topic_id, index), Offset(*offset), key))
+            self._position = record.value[3]
+            self._add(_Held(transaction, group_id, (topic_id, index), stored_offset(record.value), key))
         # The shard serves only when its load is committed, and so is then every vote that it found.
         for key, record in store.scan(keys.VOTES):
             self._votes[keys.parse_txn(key)] = tuple(record.value)
@@ -105,11 +125,15 @@ class PendingOffsets:
         wanted = of_group if partitions is None else partitions
         return {held.transaction for at in wanted for held in of_group.get(at, ())} - self._committed.keys()
 
-    def when_ended(self, transactions: Iterable[TxnKey], callback: Callable[[], None]) -> None:
-        """Call back once, when any of these transactions is closed, has an outcome, or has lost an offset."""
+    def when_ended(self, transactions: Iterable[TxnKey], callback: Callable[[], None]) -> Callable[[], None]:
+        """Call back once, when any of these transactions is closed, has an outcome, or has lost an offset.
+
+        Returns the function that cancels the wait.
+        """
         once = [callback]
         for key in transactions:
-            self._waiting.setdefault(key, []).append(once)
+            self._waiting[key] = [*filter(None, self._waiting.get(key, ())), once]
+        return once.clear
 
     def wake_all(self) -> None:
         """Resume all who wait in `when_ended`."""
@@ -120,6 +144,8 @@ class PendingOffsets:
 
     def hold(self, transaction: TxnKey, group_id: str, offsets: Offsets) -> None:
         """Record the offsets of a transaction that has joined, without a flush."""
+        if self.charges is not None:
+            self.charges.check(group_id, offsets, replaces=False)
         added = [
             _Held(transaction, group_id, at, offset, keys.pending_offset(transaction, group_id, *at))
             for at, offset in offsets.items()
@@ -142,7 +168,7 @@ class PendingOffsets:
         dropped = [held for at in partitions for held in of_group.get(at, ())] if of_group else []
         if keep_open:
             dropped = [held for held in dropped if held.transaction in self._closed]
-        lsn = self._store.apply([*ops, *(Delete(held.store_key) for held in dropped)]).lsn
+        lsn = self._apply(ops, dropped, lazily=False)
         for held in dropped:
             self._remove(held)
             self._wake(held.transaction)
@@ -222,6 +248,15 @@ class PendingOffsets:
 
     # Internals.
 
+    def _apply(self, ops: list[Op], dropped: list[_Held], *, lazily: bool) -> int:
+        """Write or delete committed offsets, and delete pending ones. Returns the lsn."""
+        store = self._store
+        before = {op.key: store.get(op.key) for op in ops}
+        lsn = store.apply([*ops, *(Delete(held.store_key) for held in dropped)], lazily=lazily).lsn
+        if self.charges is not None:
+            self.charges.changed(before)
+        return lsn
+
     def _poll(self, lsn: int, done: Written) -> None:
         """Like `when_durable`, but start no flush, which the next commit might have to wait for."""
         if self._store.failure is not None or self._store.durable_lsn >= lsn:
@@ -239,7 +274,7 @@ class PendingOffsets:
                 ops.append(committed_op(held.group_id, held.partition, held.offset, now_ms))
                 in_order = self._of(held.group_id, held.partition)
                 dropped += in_order[: in_order.index(held) + 1]
-            self._store.apply([*ops, *(Delete(held.store_key) for held in dropped)], lazily=True)
+            self._apply(ops, dropped, lazily=True)
             for held in dropped:
                 self._remove(held)
 
@@ -257,10 +292,14 @@ class PendingOffsets:
         return of_group.get(partition, []) if of_group is not None else []
 
     def _add(self, held: _Held) -> None:
+        if self.charges is not None:
+            self.charges.count(held.group_id, held.offset, 1)
         self._by_group.setdefault(held.group_id, {}).setdefault(held.partition, []).append(held)
         self._by_transaction.setdefault(held.transaction, {})[held] = None
 
     def _remove(self, held: _Held) -> None:
+        if self.charges is not None:
+            self.charges.count(held.group_id, held.offset, -1)
         of_group, of_transaction = self._by_group[held.group_id], self._by_transaction[held.transaction]
         in_order = of_group[held.partition]
         in_order.remove(held)
@@ -284,7 +323,13 @@ def committed_op(group_id: str, partition: PartitionId, offset: Offset, now_ms: 
 
 
 def _put(key: str, offset: Offset, last_field: int) -> Op:
-    return Put(key, [offset.offset, offset.leader_epoch, offset.metadata, last_field])
+    value = [offset.offset, offset.leader_epoch, offset.metadata, last_field]
+    return Put(key, [*value, offset.owner] if offset.owner else value)
+
+
+def stored_offset(value: list[Any]) -> Offset:
+    """Return the offset in a committed or pending record."""
+    return Offset(*value[:3], *value[4:])
 
 
 def _batches(held: Iterable[_Held]) -> Iterator[list[_Held]]:

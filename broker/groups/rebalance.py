@@ -13,18 +13,18 @@ Source: classic groups in Kafka's group coordinator; KIP-62, KIP-134, KIP-345, K
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence, Sized
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
+from broker.groups.budget import Budget
 from broker.groups.config import GroupConfig
 from broker.groups.deadlines import Deadline, Deadlines
-from broker.groups.group import Budget, Group, Member
+from broker.groups.group import Group, Member
 from broker.groups.messages import NO_MEMBER_ID, JoinResult, SyncResult
 from broker.groups.outbox import Outbox
 from broker.groups.record import GroupRecord, make_record
 from broker.groups.states import GroupState
-from broker.groups.usage import Elsewhere
 from wire.errors import ErrorCode, KafkaError
 
 Stored: TypeAlias = Callable[[Exception | None], None]
@@ -46,14 +46,12 @@ STORE_ERRORS: Final = {
 class Rebalancer:
     """Drives groups through rebalances. Call methods that can send a response inside the `Outbox` context."""
 
-    def __init__(self, config: GroupConfig, store: Store, outbox: Outbox, elsewhere: Elsewhere) -> None:
+    def __init__(self, config: GroupConfig, store: Store, outbox: Outbox, budget: Budget) -> None:
         self.config = config
         self.outbox = outbox
         self.deadlines = Deadlines()
-        self.budget = Budget(config.max_memory_bytes, elsewhere)
+        self.budget = budget
         self.groups: dict[str, Group] = {}
-        self.consumer_groups: Sized = ()
-        """The shard's KIP-848 groups, which count towards the same limit."""
         # The latest time passed to any call. Store callbacks pass no time and use this slightly stale value.
         self.now_ms = 0
         self._store = store
@@ -63,24 +61,25 @@ class Rebalancer:
 
     # -- groups
 
-    def is_full(self) -> bool:
-        """Return whether the node has `max_groups` groups."""
-        here = len(self.groups) + len(self.consumer_groups)
-        return here + self.budget.elsewhere().groups >= self.config.max_groups
-
     def adopt(self, group: Group) -> Group:
         """Register a group and bind its deadlines."""
         group.join_deadline.fire = partial(self._joining_ended, group)
         group.sync_deadline.fire = partial(self._syncing_ended, group)
         self.groups[group.group_id] = group
+        self.budget.add_references(group.group_id, group.owner, 1)
         return group
+
+    def unregister(self, group: Group) -> None:
+        """The inverse of `adopt`."""
+        self.groups.pop(group.group_id)
+        self.budget.add_references(group.group_id, group.owner, -1)
 
     def forget(self, group: Group) -> None:
         """Drop an empty group from memory."""
         group.transition_to(GroupState.DEAD)
         for member_id in list(group.pending):
             self.remove_pending(group, member_id)
-        del self.groups[group.group_id]
+        self.unregister(group)
 
     def forget_if_unused(self, group: Group) -> None:
         """Drop a group that never completed a generation and therefore has no stored record."""
@@ -102,10 +101,10 @@ class Rebalancer:
         """Restart the member's session timeout."""
         self.deadlines.set(member.session, self.now_ms + member.session_timeout_ms)
 
-    def add_pending(self, group: Group, member_id: str, timeout_ms: int) -> None:
+    def add_pending(self, group: Group, member_id: str, timeout_ms: int, owner: str) -> None:
         """Register a member id that expires unless the client joins with it within `timeout_ms` (KIP-394)."""
         deadline = Deadline(partial(self._pending_ended, group, member_id))
-        group.add_pending(member_id, deadline)
+        group.add_pending(member_id, deadline, owner)
         self.deadlines.set(deadline, self.now_ms + timeout_ms)
 
     def remove_pending(self, group: Group, member_id: str) -> bool:
@@ -214,7 +213,9 @@ class Rebalancer:
         if group.storing_generation == group.generation_id:
             return  # a retry; the leader's first assignment is being stored
         known = {member_id: data for member_id, data in assignments if member_id in group.members}
-        if not self.budget.fits(group.assignment_growth_bytes(known)):
+        # The stored record is charged as well; see `GroupStore`.
+        growth_bytes = 2 * group.assignment_growth_bytes(known)
+        if self.budget.memory_refusal(group.members[group.leader_id or ""].owner, growth_bytes):
             self._fail_syncs(group, ErrorCode.group_max_size_reached)
             self.prepare(group)
             return

@@ -39,3 +39,4 @@ class SinkOffsetsRequest(Request[Ack | Refused], frozen=True, tag=82):
     epoch: int
     group_id: str
     offsets: list[SinkOffset]
+    owner: str = ""

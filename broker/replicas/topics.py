@@ -102,7 +102,6 @@ class RangeTopics:
         """The committed range records, by Raft group id."""
         self.shard_groups: list[int] = []
         """The Raft group of each coordinator shard. Empty until this node has their records."""
-        self.partition_count = 0
         self._ranges_of: dict[str, set[int]] = {}
         self.replica_of = replica_of
         self._records: dict[str, dict[str, Any]] = {}
@@ -272,7 +271,6 @@ class RangeTopics:
         ]
         topic.partitions += added
         self._groups |= dict.fromkeys(added, group)
-        self.partition_count += len(added)
         self.changes += 1
         self.on_grown(topic)
 
@@ -303,7 +301,6 @@ class RangeTopics:
         del self._by_name[topic.name]
         del self._by_id[topic.id]
         self._by_range_count[topic.range_count].discard(topic.name)
-        self.partition_count -= len(topic.partitions)
         self.changes += 1
         self.on_dropped(topic)
         for partition in topic.partitions:

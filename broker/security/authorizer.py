@@ -104,6 +104,14 @@ class Authorizer:
             for is_open in [pattern is PatternType.PREFIXED or name == WILDCARD]
         )
 
+    def may_describe_from_somewhere(self, principal: str, topic: str) -> bool:
+        """Whether the principal may describe the topic from at least one address."""
+        named = self._covering(principal, ResourceType.TOPIC, topic) if self._acls_with_host else ()
+        return any(
+            self.allows(Caller(principal, host), Operation.DESCRIBE, ResourceType.TOPIC, topic)
+            for host in ("", *(normalize_host(acl.host) for acl in named if acl.host != WILDCARD))
+        )
+
     def describable_topics(self, principal: str, host: str, names: frozenset[str]) -> frozenset[str]:
         """Return the topics among `names` that a client may describe. For pattern subscriptions."""
         # The members of a large group differ only in their hosts, and share one result unless an ACL names a host.

@@ -2,7 +2,7 @@
 
 A check can refuse the whole request, remove the items that the caller may not touch and report them in the response,
 or remove from the response what the caller may not see. Handlers therefore get only authorized work,
-except that Fetch authorizes its own topics.
+except that Fetch authorizes its own topics, and listings their own items.
 """
 
 from __future__ import annotations
@@ -291,15 +291,8 @@ def unless_on_cluster(operation: Operation, otherwise: Check) -> Check:
     )
 
 
-def list_describable(resource_type: ResourceType, field: str, name: str) -> Check:
-    """The response lists only what the caller may describe."""
-
-    def apply(screening: Screening) -> None:
-        screening.amend_each(
-            field,
-            lambda item: (
-                item if screening.may(Operation.DESCRIBE, resource_type, getattr(item, name)) else None
-            ),
-        )
-
-    return Check("{} on each {} to list it".format(*describe(Operation.DESCRIBE, resource_type)), apply)
+def list_describable(resource_type: ResourceType) -> Check:
+    """The handler leaves out what `Call.visibility` hides, before it does any work for an item."""
+    return Check(
+        "{} on each {} to list it".format(*describe(Operation.DESCRIBE, resource_type)), lambda _: None
+    )

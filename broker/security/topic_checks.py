@@ -65,11 +65,8 @@ def cluster_operations(screening: Screening) -> None:
 @check("Describe on each topic; to create one automatically, Create on it or on the cluster")
 def metadata(screening: Screening) -> Work:
     request = screening.request
-    if request.topics is None or (not request.topics and screening.version == 0):
-        screening.amend_each(
-            "topics", lambda topic: topic if screening.may(Operation.DESCRIBE, TOPIC, topic.name) else None
-        )
-    else:
+    # The handler lists only the topics that `Call.visibility` shows.
+    if request.topics:
         yield from _metadata_of_named_topics(screening)
     if getattr(request, "include_topic_authorized_operations", False):
         _narrow_topics(screening)

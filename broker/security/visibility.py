@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from broker.security.authorizer import Authorizer
 from broker.security.caller import ANONYMOUS, Caller
-from wire.acls import Operation, ResourceType
+from wire.acls import CLUSTER_NAME, Operation, ResourceType
 
 
 class Visibility(NamedTuple):
@@ -19,6 +19,9 @@ class Visibility(NamedTuple):
     def is_restricted(self) -> bool:
         """False if the caller sees every name, whatever the ACLs say."""
         return self.authorizer.restricts(self.caller)
+
+    def cluster(self) -> bool:
+        return self.authorizer.allows(self.caller, Operation.DESCRIBE, ResourceType.CLUSTER, CLUSTER_NAME)
 
     def topic(self, name: str) -> bool:
         return self.authorizer.allows(self.caller, Operation.DESCRIBE, ResourceType.TOPIC, name)

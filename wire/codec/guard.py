@@ -24,6 +24,8 @@ from wire.packing import VarintTooLong, pack_unsigned_varint, read_unsigned_vari
 
 MAX_RESPONSE_ITEMS: Final = 250_000
 """The equivalent of `MAX_ITEMS` for a response, which clients and tools decode."""
+MAX_STRING_BYTES: Final = 0x7FFF
+"""In a request, as in Kafka, although a compact string could encode more."""
 
 Body = bytes | memoryview
 """A message's bytes. They must be read-only, because kio accepts no other buffers."""
@@ -57,9 +59,10 @@ class TooManyItemsError(MalformedRequest):
 class _State:
     """The state of one check: how many more items are allowed, and which bytes to remove."""
 
-    __slots__ = ("cuts", "items_left", "lifted")
+    __slots__ = ("cuts", "is_request", "items_left", "lifted")
 
-    def __init__(self, max_items: int, lifted: list[Body] | None = None) -> None:
+    def __init__(self, max_items: int, lifted: list[Body] | None = None, is_request: bool = True) -> None:
+        self.is_request = is_request
         self.items_left = max_items
         self.lifted = lifted
         """If not None, record fields are removed from the message and collected here as views."""
@@ -83,7 +86,7 @@ def guard_for(entity: EntityClass, max_items: int = MAX_ITEMS) -> Guard:
     """
     guard = _guard(entity)
     if getattr(entity, "__type__", None) is EntityType.response:
-        max_items = MAX_RESPONSE_ITEMS
+        return lambda body: guard(body, _State(MAX_RESPONSE_ITEMS, is_request=False))
     return lambda body: guard(body, _State(max_items))
 
 
@@ -178,7 +181,7 @@ def _field_walk(field: FieldSchema, flexible: bool, skip: int) -> Walk:
     if size is not None:
         return _fixed_walk(skip + size)
     if flexible:
-        walk = _compact_bytes_walk(skip)
+        walk = _compact_bytes_walk(skip, field.kafka_type == "string")
     else:
         walk = _legacy_bytes_walk(skip, *((_INT16, 2) if field.kafka_type == "string" else (_INT32, 4)))
     return _records_walk(walk, flexible, skip) if field.kafka_type == "records" else walk
@@ -235,12 +238,14 @@ def _legacy_bytes_walk(skip: int, unpack: Callable[[Body, int], tuple[Any, ...]]
     return walk
 
 
-def _compact_bytes_walk(skip: int) -> Walk:
+def _compact_bytes_walk(skip: int, is_string: bool) -> Walk:
     def walk(body: Body, position: int, state: _State) -> int:
         position += skip
         size = body[position]
         if size > 0x7F:
             size, position = read_unsigned_varint(body, position)
+            if is_string and size - 1 > MAX_STRING_BYTES and state.is_request:
+                raise MalformedRequest(f"a string of {size - 1} bytes; the limit is {MAX_STRING_BYTES}")
             return position + size - 1 if size else position
         # The length is one more than the bytes: it counts for the byte it takes itself.
         return position + (size or 1)

@@ -37,7 +37,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
             topic = node.topics.get(name)
             if topic is None:
                 raise KafkaError(ErrorCode.unknown_topic_or_partition, f"topic {name!r} does not exist")
-            node.topics.check_growth(topic, wanted.count)
+            node.topics.check_growth(topic, wanted.count, call.caller.owner)
             assignment = _assignment(node, topic, wanted)
         except KafkaError as refused:
             report(name, refused)
@@ -45,7 +45,7 @@ def handle(node: Controller, call: Call, request: CreatePartitionsRequest) -> St
         if request.validate_only:
             report(name, None)
         else:
-            node.topics.grow(topic, wanted.count, partial(report, name), assignment)
+            node.topics.grow(topic, wanted.count, partial(report, name), assignment, call.caller.owner)
             yield CREATE_TOPIC_COST_US + 10 * wanted.count
     pending.arrive()
 

@@ -49,14 +49,16 @@ def handle(node: Controller, call: Call, request: CreateTopicsRequest) -> Steps[
                 factor = node.cluster.replication_factor(wanted.replication_factor)
             settings = {setting.name: setting.value for setting in wanted.configs}
             if request.validate_only:
-                checked = node.topics.check_new(name, partitions, settings)
+                checked = node.topics.check_new(name, partitions, settings, call.caller.owner)
                 results.append(_result(node, call, name, None, partitions, factor, checked))
                 continue
         except KafkaError as refused:
             results.append(_refused(name, refused))
             continue
         pending.expect()
-        node.topics.create(name, partitions, settings, partial(created, name), factor, assignment)
+        node.topics.create(
+            name, partitions, settings, partial(created, name), factor, assignment, owner=call.caller.owner
+        )
         yield CREATE_TOPIC_COST_US + 10 * max(partitions, 0)
         if number % TOPICS_PER_COMMIT == 0:
             yield lambda resume: node.store.when_durable(node.store.lsn, lambda _: resume())

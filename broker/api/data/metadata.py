@@ -41,7 +41,11 @@ def describe(
     asked = getattr(request, "include_topic_authorized_operations", False)
     cluster_asked = getattr(request, "include_cluster_authorized_operations", False)
     if wanted is None or (not wanted and call.version == 0):
-        _answer(node, call, (_topic(node, call, topic, asked) for topic in list(node.topics)), cluster_asked)
+        is_visible = call.visibility.topic
+        listed = (
+            _topic(node, call, one, asked) if is_visible(one.name) else None for one in list(node.topics)
+        )
+        _answer(node, call, listed, cluster_asked)
         return
     if call.version < TOPIC_ID_VERSION and any(
         one.name is None or getattr(one, "topic_id", None) is not None for one in wanted
@@ -78,7 +82,9 @@ def describe(
             found.append(_absent(call, name, None, ErrorCode.invalid_topic_exception))
         elif creator is not None:
             pending.expect()
-            creator.create_or_join(name, node.config.num_partitions, partial(created, name))
+            creator.create_or_join(
+                name, node.config.num_partitions, partial(created, name), call.caller.owner
+            )
             yield CREATE_TOPIC_COST_US
         else:
             found.append(_absent(call, name, None, ErrorCode.unknown_topic_or_partition))

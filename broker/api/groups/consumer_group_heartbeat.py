@@ -42,7 +42,7 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
         reply(HeartbeatResult(error=ErrorCode.coordinator_load_in_progress))
         return
     timeout_ms = to_ms(request.rebalance_timeout)
-    node.groups.consumer_heartbeat(
+    yield from node.groups.consumer_heartbeat_in_steps(
         HeartbeatRequest(
             group_id=request.group_id,
             member_id=request.member_id,
@@ -51,6 +51,7 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
             rack_id=request.rack_id,
             client_id=call.client_id,
             client_host=call.client_host,
+            owner=call.caller.owner,
             principal=call.caller.principal,
             rebalance_timeout_ms=None if timeout_ms == -1 else timeout_ms,
             topics=request.subscribed_topic_names,
@@ -59,7 +60,7 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
             owned=_owned(request.topic_partitions),
             names_itself=call.version >= NAMES_ITSELF_VERSION,
         ),
-        node.scheduler.monotonic_ms(),
+        node.scheduler.monotonic_ms,
         reply,
     )
     node.arm_group_timer()

@@ -14,6 +14,8 @@ NULLABLE_PROTOCOL_VERSION = 7
 SKIP_ASSIGNMENT_VERSION = 9
 MAX_PROTOCOLS = 100
 """Clients offer a few assignors. Every rebalance compares the lists of all members."""
+MAX_NAME_CHARS = 4_096
+"""Of a group id and a protocol type, which outlive the members that are charged for memory."""
 
 
 def handle(node: CoordinatorShard, call: Call, request: JoinGroupRequest) -> None:
@@ -39,7 +41,8 @@ def handle(node: CoordinatorShard, call: Call, request: JoinGroupRequest) -> Non
             ],
         )
 
-    if len(request.protocols) > MAX_PROTOCOLS:
+    names = request.group_id, request.protocol_type
+    if len(request.protocols) > MAX_PROTOCOLS or any(len(name) > MAX_NAME_CHARS for name in names):
         reply(JoinResult(error=ErrorCode.invalid_request, member_id=request.member_id))
         return
     rebalance_timeout = getattr(request, "rebalance_timeout", None)
@@ -50,6 +53,7 @@ def handle(node: CoordinatorShard, call: Call, request: JoinGroupRequest) -> Non
             group_instance_id=getattr(request, "group_instance_id", None),
             client_id=call.client_id,
             client_host=call.client_host,
+            owner=call.caller.owner,
             session_timeout_ms=to_ms(request.session_timeout),
             rebalance_timeout_ms=-1 if rebalance_timeout is None else to_ms(rebalance_timeout),
             protocol_type=request.protocol_type,

@@ -22,7 +22,7 @@ MEMBER_EPOCH_VERSION = 9
 
 @stepwise
 def handle(node: CoordinatorShard, call: Call, request: OffsetCommitRequest) -> Steps[None]:
-    checked = yield from check_offsets(node, request.topics)
+    checked = yield from check_offsets(node, request.topics, call.caller.owner)
     generation = getattr(request, "generation_id_or_member_epoch", -1)
     refused = node.groups.validate_offset_commit(
         request.group_id,
@@ -103,7 +103,7 @@ class CheckedOffsets:
         return self.codes, self.offsets
 
 
-def check_offsets(node: CoordinatorShard, topics: Any) -> Steps[CheckedOffsets]:
+def check_offsets(node: CoordinatorShard, topics: Any, owner: str) -> Steps[CheckedOffsets]:
     """Check that each partition exists and that its metadata is within the limit."""
     yield from await_deletions(node)
     yield from catch_up_on_topics(
@@ -131,7 +131,10 @@ def check_offsets(node: CoordinatorShard, topics: Any) -> Steps[CheckedOffsets]:
             else:
                 codes[at] = ErrorCode.none
                 checked.offsets[known.id, one.partition_index] = Offset(
-                    int(one.committed_offset), int(getattr(one, "committed_leader_epoch", -1)), metadata
+                    int(one.committed_offset),
+                    int(getattr(one, "committed_leader_epoch", -1)),
+                    metadata,
+                    owner,
                 )
             yield 5
         yield 5

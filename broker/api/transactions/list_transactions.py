@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from broker.api.context import NodeContext
 from broker.api.transactions.transaction_states import KNOWN, state_name
-from broker.groups.patterns import compile_pattern
+from broker.groups.patterns import Pattern, compile_pattern
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode, KafkaError
+from wire.records.cost import Meter
 from wire.request_types import ListTransactionsRequest
 
 _NO_DURATION = -1
@@ -35,7 +38,9 @@ def handle(node: NodeContext, call: Call, request: ListTransactionsRequest) -> S
     now_ms = node.scheduler.now_ms()
     found = []
     for held in (held for shard in shards for held in list(shard.coordinator.transactional_ids())):
-        yield 2 if pattern is None else 10 + len(held.name) // 8
+        yield 5
+        if not call.visibility.transactional_id(held.name):
+            continue  # Before the pattern, whose running time would reveal the name.
         state = state_name(held)
         if states and state not in states:
             continue
@@ -43,7 +48,7 @@ def handle(node: NodeContext, call: Call, request: ListTransactionsRequest) -> S
             continue
         if longer_than_ms >= 0 and (held.open is None or now_ms - held.open.created_ms <= longer_than_ms):
             continue
-        if pattern is not None and pattern.fullmatch(held.name) is None:
+        if pattern is not None and not (yield from call.compute(partial(_matches, pattern, held.name))):
             continue
         found.append(
             {"transactional_id": held.name, "producer_id": held.producer_id, "transaction_state": state}
@@ -53,3 +58,9 @@ def handle(node: NodeContext, call: Call, request: ListTransactionsRequest) -> S
         unknown_state_filters=tuple(sorted(states - KNOWN)),
         transaction_states=found,
     )
+
+
+def _matches(pattern: Pattern, name: str, meter: Meter | None) -> bool:
+    if meter is not None:
+        meter.charge(pattern.cost_us(name))
+    return pattern.matches(name)

@@ -26,7 +26,7 @@ MEMBER_VERSION = 3
 
 @stepwise
 def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
-    checked = yield from check_offsets(node, request.topics)
+    checked = yield from check_offsets(node, request.topics, call.caller.owner)
     yield from _commit(node, call, request, checked, None)
 
 
@@ -91,7 +91,7 @@ def _commit(
         )
     else:
         # Older versions lack that error. The connection is not held, so the producer can abort meanwhile.
-        pending.when_ended(
+        call.on_abandoned = pending.when_ended(
             [joined, *holders], lambda: call.run(_commit(node, call, request, checked, joined))
         )
 

@@ -16,12 +16,14 @@ from broker.groups.consumer.config import MigrationPolicy
 from broker.groups.consumer.core import Core
 from broker.groups.consumer.embedded import (
     PROTOCOL_TYPE,
+    Allowance,
     MalformedProtocol,
     Subscription,
     read_subscription,
+    read_version,
     write_assignment,
 )
-from broker.groups.consumer.group import ConsumerGroup, size_bytes
+from broker.groups.consumer.group import ConsumerGroup
 from broker.groups.consumer.member import ClassicMetadata, Member, MemberState, Profile, without_epochs
 from broker.groups.consumer.migration import Migration, by_topic_id, by_topic_name, not_joined
 from broker.groups.messages import (
@@ -80,10 +82,9 @@ class ClassicMembers:
         profile = _profile(request, subscription, old)
         if before is None:
             member = Member(member_id=member_id, profile=profile)
-            core.check_memory(size_bytes(member))
         else:
             member = replace(before, profile=profile)
-            core.check_memory(profile.size_bytes - old.size_bytes)
+        core.check_growth(group, before, member)
 
         # Validation is complete. The code below changes the group and must not reject the request.
         if predecessor is not None:
@@ -129,7 +130,7 @@ class ClassicMembers:
         result = SyncResult(
             protocol_type=PROTOCOL_TYPE,
             protocol_name=side.protocols[0][0],
-            assignment=write_assignment(read_subscription(side.protocols[0][1]).version, assigned),
+            assignment=write_assignment(read_version(side.protocols[0][1]), assigned),
         )
         self._core.answer(group, reply, result, lambda error: SyncResult(error=store_error(error)))
 
@@ -199,7 +200,8 @@ def _subscription(group: ConsumerGroup, request: JoinRequest) -> Subscription:
         raise KafkaError(ErrorCode.inconsistent_group_protocol)
     try:
         # A downgrade may select any of the protocols, so validate them all. They list the same topics.
-        subscriptions = [read_subscription(metadata) for _, metadata in request.protocols]
+        allowance = Allowance()
+        subscriptions = [read_subscription(metadata, allowance) for _, metadata in request.protocols]
     except MalformedProtocol as malformed:
         raise KafkaError(ErrorCode.inconsistent_group_protocol, str(malformed)) from malformed
     return subscriptions[0]
@@ -236,6 +238,7 @@ def _profile(request: JoinRequest, subscription: Subscription, old: Profile) -> 
         client_host=request.client_host,
         rebalance_timeout_ms=timeout_ms if timeout_ms > 0 else request.session_timeout_ms,
         topics=subscription.topics,
+        owner=request.owner,
         assignor=old.assignor,
         classic=ClassicMetadata(request.session_timeout_ms, tuple(request.protocols)),
     )

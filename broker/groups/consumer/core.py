@@ -19,13 +19,21 @@ from uuid import UUID
 
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
 from broker.groups.consumer.config import ConsumerConfig, Overrides
-from broker.groups.consumer.group import ConsumerGroup, GroupChange, SharedAccounting, Timers, Write
+from broker.groups.consumer.group import (
+    ConsumerGroup,
+    GroupChange,
+    SharedAccounting,
+    Timers,
+    Write,
+    size_bytes,
+)
 from broker.groups.consumer.member import Member, MemberState, Partitions, PatternSubscriber, Profile
 from broker.groups.consumer.reconcile import reconcile
 from broker.groups.consumer.record import make_change
 from broker.groups.consumer.topics import TopicAccess, TopicPatterns, TopicSource, topics_hash
 from broker.groups.rebalance import Rebalancer
 from broker.groups.record import GroupRecord
+from wire.apis import MAX_ITEMS
 from wire.errors import ErrorCode, KafkaError
 
 Stored: TypeAlias = Callable[[Exception | None], None]
@@ -40,6 +48,10 @@ SHORTEST_INTERVAL_MS: Final = 500
 
 MS_PER_MEMBER: Final = 5
 """Heartbeat interval per member. Caps the load at 200 heartbeats a second until the configured interval is reached."""
+
+MAX_GROUP_TOPICS: Final = MAX_ITEMS
+MAX_GROUP_PATTERNS: Final = 32
+"""A group's subscriptions are combined in one event-loop iteration."""
 
 Answer = TypeVar("Answer")
 
@@ -60,7 +72,7 @@ class Core:
         self.shared = shared
         self.topics = topics
         self._access = access
-        self.patterns = TopicPatterns(topics, shared.budget.elsewhere)
+        self.patterns = TopicPatterns(topics, access, shared.budget.charges)
         self.accounting = SharedAccounting(shared.budget, self.patterns)
         self.groups: dict[str, ConsumerGroup] = {}
         self.when_fenced: Callable[[ConsumerGroup, Collection[Member]], bool] = lambda _group, _members: False
@@ -95,10 +107,23 @@ class Core:
         group.replacement = GroupChange(state, whole=True)
         self.forget(group)
 
-    def check_memory(self, more_bytes: int) -> None:
-        """Raise KafkaError with GROUP_MAX_SIZE_REACHED if `more_bytes` would exceed the memory budget."""
-        if not self.shared.budget.fits(more_bytes):
-            raise KafkaError(ErrorCode.group_max_size_reached, "the broker's memory for groups is used up")
+    def check_growth(self, group: ConsumerGroup, before: Member | None, member: Member) -> None:
+        """Raise KafkaError with GROUP_MAX_SIZE_REACHED unless the group has room for a new or changed member."""
+        profile = member.profile
+        freed_bytes = (
+            size_bytes(before) if before is not None and before.profile.owner == profile.owner else 0
+        )
+        reason = self.shared.budget.memory_refusal(profile.owner, size_bytes(member) - freed_bytes)
+        if len(group.names) + len(profile.topics.difference(group.names)) > MAX_GROUP_TOPICS:
+            reason = f"a group may subscribe to at most {MAX_GROUP_TOPICS} topics by name"
+        elif (
+            profile.pattern
+            and profile.pattern not in group.patterns
+            and len(group.patterns) >= MAX_GROUP_PATTERNS
+        ):
+            reason = f"a group may subscribe to at most {MAX_GROUP_PATTERNS} different patterns"
+        if reason:
+            raise KafkaError(ErrorCode.group_max_size_reached, reason)
 
     # -- the store
 
@@ -171,19 +196,24 @@ class Core:
         return set(group.names).union(*{self._matches(one) for one in group.pattern_subscribers})
 
     def _matches(self, subscriber: PatternSubscriber) -> frozenset[str]:
-        pattern, principal, host = subscriber
-        return self._access.describable_topics(principal, host, self.patterns.matches(pattern))
+        return self._access.describable_topics(
+            subscriber.principal, subscriber.host, self.patterns.matches(subscriber)
+        )
 
     def _exclusions(self, group: ConsumerGroup, names: set[str]) -> Iterator[str]:
-        """Describe the subscribed topics that match a member's pattern but are hidden from that member."""
-        hidden: dict[tuple[str, frozenset[str]], str] = {}
+        """Describe the patterns that give their members only some of the group's topics, which ACLs may change."""
+        digests: dict[frozenset[str], int] = {}
         for one in group.pattern_subscribers:
             visible = self._matches(one)
-            key = one.pattern, visible
-            if key not in hidden:
-                hidden[key] = ",".join(sorted((self.patterns.matches(one.pattern) - visible) & names))
-            if hidden[key]:
-                yield " ".join((*one, hidden[key]))
+            if len(visible) < len(names):
+                if visible not in digests:
+                    digests[visible] = topics_hash(self.topics, visible)
+                host = one.host if len(visible) < len(self.patterns.matches(one)) else ""
+                yield f"{one.pattern} {one.principal} {host} {digests[visible]}"
+
+    def _awaits_patterns(self, group: ConsumerGroup) -> bool:
+        """Return whether the group must keep its assignment for now, as after a load, until its patterns are known."""
+        return group.assignment_epoch > 0 and not all(map(self.patterns.is_known, group.pattern_subscribers))
 
     def topic_ids(self, profile: Profile) -> frozenset[UUID]:
         """Return the ids of the existing topics that a member subscribes to."""
@@ -195,18 +225,20 @@ class Core:
 
     def update_group_epoch(self, group: ConsumerGroup, *, changed: bool) -> None:
         """Bump the group epoch if `changed` is set or the subscribed topics, or who may see them, changed."""
-        changes = self.topics.changes + self._access.changes
+        changes = self.patterns.changes
         if not changed and group.topics_seen == changes:
             return
-        group.topics_seen = changes
+        group.topics_seen = changes if self.patterns.advance(group.pattern_subscribers) else None
+        if not changed and self._awaits_patterns(group):
+            return
         names = self.subscribed_names(group)
-        found = topics_hash(self.topics, names, self._exclusions(group, names))
+        found = topics_hash(self.topics, names, set(self._exclusions(group, names)))
         if changed or found != group.header.topics_hash:
             group.set_header(group.header._replace(epoch=group.epoch + 1, topics_hash=found))
 
     def update_target(self, group: ConsumerGroup) -> None:
         """Compute a target assignment for the group epoch, unless it exists or the last one is too recent."""
-        if group.assignment_epoch == group.epoch:
+        if group.assignment_epoch == group.epoch or self._awaits_patterns(group):
             return
         counts: dict[UUID, int] = {}
         for name in self.subscribed_names(group):
@@ -252,11 +284,14 @@ class Core:
         """Advance a member one step towards its target, update the group and return the new member state."""
         moved = member
         if subscription_changed or not member.is_settled(group.assignment_epoch):
+            subscribed = self.topic_ids(member.profile)
+            if self._awaits_patterns(group) and member.profile.pattern:
+                subscribed = subscribed.union(group.target_of(member.member_id))
             moved = reconcile(
                 member,
                 target_epoch=group.assignment_epoch,
                 target=group.target_of(member.member_id),
-                subscribed=self.topic_ids(member.profile),
+                subscribed=subscribed,
                 owned=owned,
                 is_free=group.is_free,
                 subscription_changed=subscription_changed,

@@ -40,9 +40,21 @@ class Subscription:
     rack_id: str | None
 
 
-def read_subscription(data: bytes) -> Subscription:
+@dataclass(slots=True)
+class Allowance:
+    """How many more array items may be decoded. The messages that one event-loop iteration decodes share one."""
+
+    items: int = 200_000
+
+
+def read_version(data: bytes) -> int:
+    """Return the version of a subscription. Raises MalformedProtocol."""
+    return _Reader(data).version()
+
+
+def read_subscription(data: bytes, allowance: Allowance | None = None) -> Subscription:
     """Decode a ConsumerProtocolSubscription. Raises MalformedProtocol."""
-    reader = _Reader(data)
+    reader = _Reader(data, allowance)
     version = reader.version()
     topics = frozenset(reader.string() for _ in range(reader.count(2)))
     reader.nullable_bytes()  # user data
@@ -53,9 +65,11 @@ def read_subscription(data: bytes) -> Subscription:
     return Subscription(min(version, HIGHEST_VERSION), topics, owned, rack_id)
 
 
-def read_assignment(data: bytes) -> tuple[dict[str, frozenset[int]], bytes]:
+def read_assignment(
+    data: bytes, allowance: Allowance | None = None
+) -> tuple[dict[str, frozenset[int]], bytes]:
     """Decode an assignment into (partitions by topic name, user data). Raises MalformedProtocol."""
-    reader = _Reader(data)
+    reader = _Reader(data, allowance)
     reader.version()
     partitions = reader.partitions()
     return partitions, reader.nullable_bytes() or b""
@@ -75,9 +89,10 @@ def write_assignment(version: int, partitions: Mapping[str, frozenset[int]]) -> 
 
 
 class _Reader:
-    def __init__(self, data: bytes) -> None:
+    def __init__(self, data: bytes, allowance: Allowance | None = None) -> None:
         self._data = data
         self._at = 0
+        self._allowance = allowance or Allowance()
 
     def _take(self, size: int) -> bytes:
         end = self._at + size
@@ -108,6 +123,9 @@ class _Reader:
             raise MalformedProtocol(
                 f"invalid array length {count} at position {self._at} of {len(self._data)}"
             )
+        self._allowance.items -= count
+        if self._allowance.items < 0:
+            raise MalformedProtocol("the members' metadata names too many topics and partitions")
         return count
 
     def string(self) -> str:
@@ -130,9 +148,9 @@ class _Reader:
         return None if size == -1 else self._take(size)
 
     def partitions(self) -> dict[str, frozenset[int]]:
-        found: dict[str, frozenset[int]] = {}
+        found: dict[str, set[int]] = {}
         for _ in range(self.count(6)):
             topic = self.string()
             numbers = struct.unpack(f">{(count := self.count(4))}i", self._take(4 * count))
-            found[topic] = found.get(topic, frozenset()) | frozenset(numbers)
-        return found
+            found.setdefault(topic, set()).update(numbers)
+        return {topic: frozenset(numbers) for topic, numbers in found.items()}

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from typing import NamedTuple, TypeVar
 from uuid import UUID
 
-from broker.groups.consumer.member import Epochs, Member, Partitions, PatternSubscriber
+from broker.groups.budget import Budget
+from broker.groups.consumer.member import Epochs, Member, Partitions, PatternSubscriber, Profile
 from broker.groups.consumer.topics import TopicPatterns
 from broker.groups.deadlines import Deadline
-from broker.groups.group import Budget
 from broker.groups.record import GroupRecord
 from broker.groups.states import ConsumerGroupState
 
@@ -88,11 +88,18 @@ class SharedAccounting:
         self.patterns = patterns
         self.members = 0
 
+    def count_pattern(self, profile: Profile, sign: int) -> None:
+        if profile.pattern and sign > 0:
+            self.patterns.acquire(profile.pattern_subscriber, profile.owner)
+        elif profile.pattern:
+            self.patterns.release(profile.pattern_subscriber)
+
 
 class ConsumerGroup:
     """The members, epochs and target assignment of one group. Call `open` to start accounting and persistence."""
 
-    def __init__(self, group_id: str) -> None:
+    def __init__(self, group_id: str, owner: str = "") -> None:
+        self.owner = owner
         self.group_id = group_id
         self.header = Header(FIRST_EPOCH, 0, 0)
         self.assigned_ms: int | None = None
@@ -116,7 +123,9 @@ class ConsumerGroup:
         """Changes submitted to the store and not yet durable, oldest first."""
         self.replacement: GroupChange | None = None
         """The change to store after this group was deleted or downgraded."""
-        self.size_bytes = 0
+        self._bytes_by_owner: Counter[str] = Counter()
+        self._target_owners: dict[str, str] = {}
+        """By member id: who is charged for its target."""
         self._owners: dict[UUID, dict[int, str]] = {}
         self._accounting: SharedAccounting | None = None
         self._on_change: Callable[[ConsumerGroup], None] | None = None
@@ -124,21 +133,27 @@ class ConsumerGroup:
     def open(self, accounting: SharedAccounting, on_change: Callable[[ConsumerGroup], None]) -> None:
         """Add the group to the shared accounting. `on_change` is called at the first change of each `Write`."""
         self._accounting, self._on_change = accounting, on_change
-        accounting.budget.used_bytes += self.size_bytes
-        accounting.members += len(self.members)
-        for pattern in self.patterns.elements():
-            accounting.patterns.acquire(pattern)
+        self._account(accounting, 1)
 
     def close(self) -> None:
         """Remove the group from the shared accounting and stop recording its changes."""
         if self._accounting is not None:
-            self._accounting.budget.used_bytes -= self.size_bytes
-            self._accounting.members -= len(self.members)
-            for pattern in self.patterns.elements():
-                self._accounting.patterns.release(pattern)
+            self._account(self._accounting, -1)
         self._accounting = self._on_change = None
 
+    def _account(self, accounting: SharedAccounting, sign: int) -> None:
+        accounting.budget.add_references(self.group_id, self.owner, sign)
+        accounting.members += sign * len(self.members)
+        for owner, size in self._bytes_by_owner.items():
+            accounting.budget.add_memory(owner, sign * size)
+        for member in self.members.values():
+            accounting.count_pattern(member.profile, sign)
+
     # -- reading
+
+    @property
+    def size_bytes(self) -> int:
+        return self._bytes_by_owner.total()
 
     @property
     def epoch(self) -> int:
@@ -247,12 +262,13 @@ class ConsumerGroup:
     def _put(self, member: Member) -> None:
         old = self.members.get(member.member_id)
         if old is not None:
-            self._count(old, -1)
             self._release(old)
             self._forget_name(old)
         self._claim(member)
         self.members[member.member_id] = member
         self._count(member, 1)
+        if old is not None:
+            self._count(old, -1)  # Afterwards, so that an unchanged pattern keeps its matches.
         if member.profile.instance_id is not None:
             self.static_ids[member.profile.instance_id] = member.member_id
         if old is None and self._accounting is not None:
@@ -273,9 +289,13 @@ class ConsumerGroup:
 
     def _set_target(self, member_id: str, partitions: Partitions | None) -> None:
         before = self.target.pop(member_id, {})
+        if before:
+            self._grow(self._target_owners.pop(member_id), -PARTITION_BYTES * _size(before))
         if partitions:
             self.target[member_id] = partitions
-        self._grow(PARTITION_BYTES * (_size(partitions or {}) - _size(before)))
+            member = self.members.get(member_id)
+            owner = self._target_owners[member_id] = self.owner if member is None else member.profile.owner
+            self._grow(owner, PARTITION_BYTES * _size(partitions))
 
     def _claim(self, member: Member) -> None:
         for epochs in (member.assigned, member.revoking):
@@ -302,19 +322,18 @@ class ConsumerGroup:
             _add(self.patterns, (profile.pattern,), sign)
             _add(self.pattern_subscribers, (profile.pattern_subscriber,), sign)
             if self._accounting is not None:
-                patterns = self._accounting.patterns
-                patterns.acquire(profile.pattern) if sign > 0 else patterns.release(profile.pattern)
+                self._accounting.count_pattern(profile, sign)
         if profile.assignor is not None:
             _add(self.votes, (profile.assignor,), sign)
         if profile.classic is not None:
             self.classic_members += sign
             _add(self.classic_protocols, {name for name, _ in profile.classic.protocols}, sign)
-        self._grow(sign * size_bytes(member))
+        self._grow(profile.owner, sign * size_bytes(member))
 
-    def _grow(self, more_bytes: int) -> None:
-        self.size_bytes += more_bytes
+    def _grow(self, owner: str, more_bytes: int) -> None:
+        _add(self._bytes_by_owner, (owner,), more_bytes)
         if self._accounting is not None:
-            self._accounting.budget.used_bytes += more_bytes
+            self._accounting.budget.add_memory(owner, more_bytes)
 
 
 class AlreadyOwned(RuntimeError):

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from broker.groups.consumer.core import Core
-from broker.groups.consumer.group import ConsumerGroup, size_bytes
+from broker.groups.consumer.group import ConsumerGroup
 from broker.groups.consumer.member import (
     AWAY_EPOCH,
     JOIN_EPOCH,
@@ -109,7 +109,7 @@ class Heartbeats:
         if group is None:
             if not joins:
                 raise _no_group(request.group_id)
-            group = self._migration.plan_consumer_group(request.group_id)
+            group = self._migration.plan_consumer_group(request.group_id, request.owner)
         member_id = request.member_id or self._new_member_id(request.client_id)
         predecessor, before = self._find(group, request, member_id)
         if before is None and len(group.members) >= core.shared.config.max_members_per_group:
@@ -119,14 +119,14 @@ class Heartbeats:
             )
         old = before.profile if before is not None else Profile()
         profile = _updated(old, request)
-        if profile.pattern and profile.pattern != old.pattern:
-            core.patterns.check(profile.pattern)
+        if profile.pattern and profile.pattern_subscriber != old.pattern_subscriber:
+            core.patterns.check(profile.pattern_subscriber, profile.owner)
         if before is None:
             member = Member(member_id=member_id, profile=profile)
-            core.check_memory(size_bytes(member))
+            core.check_growth(group, before, member)
         elif profile != old:
             member = replace(before, profile=profile)
-            core.check_memory(profile.size_bytes - old.size_bytes)
+            core.check_growth(group, before, member)
         else:
             member = before
 
@@ -205,6 +205,7 @@ def _updated(profile: Profile, request: HeartbeatRequest) -> Profile:
         topics=profile.topics if request.topics is None else frozenset(request.topics),
         pattern=pattern,
         principal=request.principal if pattern else "",
+        owner=request.owner,
         assignor=new(request.assignor, profile.assignor),
     )
 

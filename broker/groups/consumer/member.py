@@ -13,6 +13,8 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, TypeAlias
 from uuid import UUID
 
+from broker.groups.group import protocols_size_bytes
+
 Partitions: TypeAlias = Mapping[UUID, frozenset[int]]
 """Partitions by topic id. Topics without partitions are omitted."""
 
@@ -103,6 +105,8 @@ class Profile:
     """A regular expression that subscribes to additional topics, or "" for none."""
     principal: str = ""
     """Whose permissions limit what `pattern` matches. "" without a pattern."""
+    owner: str = ""
+    """Who is charged for the member."""
     assignor: str | None = None
     """The server-side assignor that the member requests."""
     classic: ClassicMetadata | None = None
@@ -115,9 +119,9 @@ class Profile:
     def size_bytes(self) -> int:
         """The profile's estimated memory use."""
         size = len(self.client_id) + len(self.client_host) + len(self.instance_id or "") + len(self.pattern)
-        size += len(self.principal) + sum(len(topic) + 64 for topic in self.topics)
+        size += len(self.principal) + len(self.rack_id or "") + sum(len(topic) + 64 for topic in self.topics)
         if self.classic is not None:
-            size += sum(len(name) + len(metadata) for name, metadata in self.classic.protocols)
+            size += protocols_size_bytes(self.classic.protocols)
         return size
 
 

@@ -22,6 +22,8 @@ class HeartbeatRequest:
     rack_id: str | None = None
     client_id: str = ""
     client_host: str = ""
+    owner: str = ""
+    """Who is charged for the member."""
     principal: str = ""
     rebalance_timeout_ms: int | None = None
     topics: Sequence[str] | None = None

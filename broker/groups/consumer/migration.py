@@ -22,9 +22,11 @@ from uuid import UUID
 from broker.groups.consumer.core import Core
 from broker.groups.consumer.embedded import (
     PROTOCOL_TYPE,
+    Allowance,
     MalformedProtocol,
     read_assignment,
     read_subscription,
+    read_version,
     write_assignment,
 )
 from broker.groups.consumer.group import AlreadyOwned, ConsumerGroup, Header
@@ -55,7 +57,7 @@ class Migration:
 
     # -- upgrade
 
-    def plan_consumer_group(self, group_id: str) -> ConsumerGroup:
+    def plan_consumer_group(self, group_id: str, owner: str) -> ConsumerGroup:
         """Build the group for a joining KIP-848 member, converting a non-empty classic group if there is one.
 
         Nothing changes until the result is passed to `carry_out`.
@@ -66,13 +68,11 @@ class Migration:
         """
         classic = self._rebalancer.groups.get(group_id)
         if classic is None:
-            if self._rebalancer.is_full():
-                raise KafkaError(
-                    ErrorCode.group_max_size_reached, "this broker has reached its limit of groups"
-                )
-            return ConsumerGroup(group_id)
+            if reason := self._rebalancer.budget.group_refusal(group_id, owner):
+                raise KafkaError(ErrorCode.group_max_size_reached, reason)
+            return ConsumerGroup(group_id, owner)
         if not classic.members:
-            return ConsumerGroup(group_id)
+            return ConsumerGroup(group_id, classic.owner)
         if not self._core.config.migration_policy.may_upgrade:
             raise _not_upgraded(group_id, "the migration policy forbids it")
         if classic.protocol_type != PROTOCOL_TYPE:
@@ -104,7 +104,7 @@ class Migration:
             rebalancer.deadlines.cancel(member.session)
         rebalancer.deadlines.cancel(classic.join_deadline)
         rebalancer.deadlines.cancel(classic.sync_deadline)
-        del rebalancer.groups[classic.group_id]
+        rebalancer.unregister(classic)
 
     def _upgrade_stored(self, classic: Group, error: Exception | None) -> None:
         """Release the classic group's memory after an upgrade, or restore the group if the write failed."""
@@ -188,14 +188,15 @@ def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
         MalformedProtocol: A subscription or assignment cannot be decoded, or an assignment has user data.
         AlreadyOwned: The leader assigned a partition to two members.
     """
-    group = ConsumerGroup(classic.group_id)
+    group = ConsumerGroup(classic.group_id, classic.owner)
+    allowance = Allowance()
     epoch = classic.generation_id
     protocol = classic.select_protocol()
     for old in classic.members.values():
-        subscription = read_subscription(old.metadata(protocol))
+        subscription = read_subscription(old.metadata(protocol), allowance)
         assigned: Partitions = {}
         if old.assignment:
-            by_name, user_data = read_assignment(old.assignment)
+            by_name, user_data = read_assignment(old.assignment, allowance)
             if user_data:
                 raise MalformedProtocol("its assignor stores custom user data in the assignments")
             assigned = by_topic_id(by_name, topics)
@@ -209,6 +210,7 @@ def _upgraded(classic: Group, topics: TopicSource) -> ConsumerGroup:
                     client_host=old.client_host,
                     rebalance_timeout_ms=old.rebalance_timeout_ms,
                     topics=subscription.topics,
+                    owner=old.owner,
                     classic=ClassicMetadata(old.session_timeout_ms, old.protocols),
                 ),
                 epoch=epoch,
@@ -226,7 +228,7 @@ def _downgraded(
     group: ConsumerGroup, gone: Collection[str], rebalancer: Rebalancer, topics: TopicSource
 ) -> Group:
     """Convert to a stable classic group without the members in `gone`. Each member is assigned its target."""
-    classic = Group(group.group_id, rebalancer.budget)
+    classic = Group(group.group_id, rebalancer.budget, group.owner)
     for member in group.members.values():
         side = member.profile.classic
         if side is not None and member.member_id not in gone:
@@ -239,6 +241,7 @@ def _downgraded(
                     session_timeout_ms=side.session_timeout_ms,
                     rebalance_timeout_ms=member.profile.rebalance_timeout_ms,
                     protocols=side.protocols,
+                    owner=member.profile.owner,
                 ),
                 PROTOCOL_TYPE,
             )
@@ -247,7 +250,7 @@ def _downgraded(
     classic.assign(
         {
             member.member_id: write_assignment(
-                read_subscription(member.metadata(classic.protocol_name)).version,
+                read_version(member.metadata(classic.protocol_name)),
                 by_topic_name(group.target_of(member.member_id), topics),
             )
             for member in classic.members.values()

@@ -23,7 +23,7 @@ from broker.groups.consumer.member import (
     Partitions,
     Profile,
 )
-from broker.groups.record import BadGroupRecord, GroupRecord
+from broker.groups.record import BadGroupRecord, GroupRecord, owner_field
 
 KIND: Final = "consumer"
 """Distinguishes these records from classic group records, which have no "kind" field."""
@@ -75,6 +75,7 @@ def read_group(group_id: str, stored: StoredGroup) -> ConsumerGroup:
             raise BadGroupRecord(f"group {group_id!r}: its group, member and assignment records do not match")
         for member_id, record in stored.members.items():
             _read_member(group, member_id, record, stored.assignments[member_id])
+        group.owner = state.get("owner", "")
         group.set_header(Header(state["epoch"], state["assignment_epoch"], state["topics_hash"]))
     except (KeyError, TypeError, AttributeError, ValueError, AlreadyOwned) as error:
         if isinstance(error, BadGroupRecord):
@@ -91,6 +92,7 @@ def _state_record(group: ConsumerGroup) -> GroupRecord:
         "assignment_epoch": group.header.assignment_epoch,
         "topics_hash": group.header.topics_hash,
         "members": len(group.members),
+        **owner_field(group.owner),
     }
 
 
@@ -105,6 +107,7 @@ def _profile_record(profile: Profile) -> GroupRecord:
         "topics": sorted(profile.topics),
         "pattern": profile.pattern,
         **({"principal": profile.principal} if profile.principal else {}),
+        **owner_field(profile.owner),
         "assignor": profile.assignor,
         "classic": None
         if classic is None
@@ -149,6 +152,7 @@ def _read_member(group: ConsumerGroup, member_id: str, record: _Stored, assignme
         topics=frozenset(record["topics"]),
         pattern=record["pattern"],
         principal=record.get("principal", ""),
+        owner=record.get("owner", ""),
         assignor=record["assignor"],
         classic=None
         if classic is None

@@ -1,23 +1,27 @@
 """Resolves group subscriptions, by name and by regular expression, to topics.
 
-Matching takes linear time for any pattern (RE2), and the number and memory of patterns are bounded. Results always
-reflect the current topics, and each topic is matched against each pattern only once.
+A pattern is matched only against the topics that its principal may describe, so its running time says nothing about
+other names. Matching can take seconds, so it proceeds in steps, and readers get the result of the last complete pass.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import accumulate
 from typing import Final, Protocol
 from uuid import UUID
 
+from broker.groups.consumer.member import PatternSubscriber
 from broker.groups.patterns import compile_pattern
-from broker.groups.usage import Elsewhere, GroupUsage
 from broker.metadata.topic import TopicView
-from wire.errors import ErrorCode, KafkaError
+from txn.ledger import Charges, Resource
+from wire.errors import ErrorCode
 
-MAX_PATTERNS: Final = 10_000
-"""Maximum number of patterns on a node. Equal patterns in one shard count once."""
+INLINE_COST_US: Final = 2_000
+"""How much matching `TopicPatterns.advance` does."""
+_AUTHORIZE_COST_US: Final = 3
 
 
 class TopicSource(Protocol):
@@ -42,6 +46,8 @@ class TopicAccess(Protocol):
     def changes(self) -> int:
         """A counter that increases whenever the ACLs change."""
         ...
+
+    def may_describe_from_somewhere(self, principal: str, topic: str) -> bool: ...
 
     def describable_topics(self, principal: str, host: str, names: frozenset[str]) -> frozenset[str]: ...
 
@@ -68,65 +74,104 @@ def topics_hash(topics: TopicSource, names: Iterable[str], exclusions: Iterable[
     return int.from_bytes(digest.digest(), "big", signed=True)
 
 
-class TopicPatterns:
-    """A reference-counted cache of the topics that each pattern matches, shared by all groups."""
+@dataclass(slots=True)
+class _Matches:
+    """One pattern of one principal."""
 
-    def __init__(self, topics: TopicSource, elsewhere: Elsewhere = GroupUsage) -> None:
+    owner: str
+    subscribers: int = 0
+    found: frozenset[str] | None = None
+    """None until the first pass is complete."""
+    tried: frozenset[str] = frozenset()
+    """The topics that existed when the last complete pass began."""
+    changes: int | None = None
+    access_changes: int | None = None
+    running: Iterator[int] | None = None
+
+
+class TopicPatterns:
+    """A reference-counted cache of the topics that each pattern matches, shared by all groups of a shard."""
+
+    def __init__(self, topics: TopicSource, access: TopicAccess, charges: Charges) -> None:
         self._topics = topics
-        self._elsewhere = elsewhere
-        self._users: dict[str, int] = {}
-        self._matches: dict[str, frozenset[str]] = {}
+        self._access = access
+        self._charges = charges
+        self._matches: dict[tuple[str, str], _Matches] = {}
+        """By pattern and principal."""
         self._names: frozenset[str] = frozenset()
-        self._changes_seen: int | None = None
+        self._names_changes: int | None = None
 
     def __len__(self) -> int:
-        return len(self._users)
+        return len(self._matches)
 
-    def check(self, pattern: str) -> None:
+    @property
+    def changes(self) -> int:
+        """A counter that increases whenever the topics or the ACLs change."""
+        return self._topics.changes + self._access.changes
+
+    def check(self, subscriber: PatternSubscriber, owner: str) -> None:
         """Check that a pattern can be subscribed to.
 
         Raises:
             KafkaError: INVALID_REGULAR_EXPRESSION, or GROUP_MAX_SIZE_REACHED if there are too many patterns.
         """
-        if pattern in self._users:
-            return
-        if len(self._users) + self._elsewhere().patterns >= MAX_PATTERNS:
-            raise KafkaError(
-                ErrorCode.group_max_size_reached,
-                f"this broker has reached its limit of {MAX_PATTERNS} topic patterns",
-            )
-        compile_pattern(pattern)
+        if subscriber[:2] not in self._matches:
+            self._charges.ledger.check(Resource.TOPIC_PATTERNS, owner, 1, ErrorCode.group_max_size_reached)
+            compile_pattern(subscriber.pattern)
 
-    def acquire(self, pattern: str) -> None:
-        """Add a subscriber to a pattern that has passed `check`."""
-        self._users[pattern] = self._users.get(pattern, 0) + 1
+    def acquire(self, subscriber: PatternSubscriber, owner: str) -> None:
+        """Add a subscriber that has passed `check`."""
+        if subscriber[:2] not in self._matches:
+            self._matches[subscriber[:2]] = _Matches(owner)
+            self._charges.add(Resource.TOPIC_PATTERNS, owner, 1)
+        self._matches[subscriber[:2]].subscribers += 1
 
-    def release(self, pattern: str) -> None:
+    def release(self, subscriber: PatternSubscriber) -> None:
         """Remove a subscriber, and drop the pattern when it was the last."""
-        self._users[pattern] -= 1
-        if not self._users[pattern]:
-            del self._users[pattern]
-            self._matches.pop(pattern, None)
+        matches = self._matches[subscriber[:2]]
+        matches.subscribers -= 1
+        if not matches.subscribers:
+            del self._matches[subscriber[:2]]
+            matches.running = None
+            self._charges.add(Resource.TOPIC_PATTERNS, matches.owner, -1)
 
-    def matches(self, pattern: str) -> frozenset[str]:
-        """Return the names of the topics that fully match an acquired pattern."""
-        self._catch_up()
-        found = self._matches.get(pattern)
-        if found is None:
-            found = self._matches[pattern] = _matching(pattern, self._names)
-        return found
+    def is_known(self, subscriber: PatternSubscriber) -> bool:
+        """Return whether an acquired pattern has had a complete pass. Until then it matches nothing."""
+        return self._matches[subscriber[:2]].found is not None
 
-    def _catch_up(self) -> None:
-        if self._changes_seen == self._topics.changes:
-            return
-        self._changes_seen = self._topics.changes
-        names = frozenset(topic.name for topic in self._topics)
-        new, gone = names - self._names, self._names - names
-        self._names = names
-        for pattern, matched in self._matches.items():
-            self._matches[pattern] = (matched - gone) | _matching(pattern, new)
+    def matches(self, subscriber: PatternSubscriber) -> frozenset[str]:
+        """Return the topics that match an acquired pattern, and that its principal may describe from some host."""
+        return self._matches[subscriber[:2]].found or frozenset()
 
+    def advance(self, subscribers: Iterable[PatternSubscriber]) -> bool:
+        """Do a little of `refresh`, and return whether that was enough. A later call continues the work."""
+        return all(spent_us <= INLINE_COST_US for spent_us in accumulate(self.refresh(subscribers)))
 
-def _matching(pattern: str, names: frozenset[str]) -> frozenset[str]:
-    compiled = compile_pattern(pattern)
-    return frozenset(name for name in names if compiled.fullmatch(name) is not None)
+    def refresh(self, subscribers: Iterable[PatternSubscriber]) -> Iterator[int]:
+        """Catch up with the present topics and ACLs, yielding the cost in microseconds. Callers share the work."""
+        wanted = self.changes
+        for key in dict.fromkeys(one[:2] for one in subscribers):
+            while (matches := self._matches.get(key)) and (
+                matches.changes is None or matches.changes < wanted
+            ):
+                matches.running = matches.running or self._pass(*key, matches)
+                cost_us = next(matches.running, None)
+                if cost_us is None:
+                    matches.running = None
+                yield cost_us or 0
+
+    def _pass(self, text: str, principal: str, matches: _Matches) -> Iterator[int]:
+        if self._names_changes != self._topics.changes:
+            self._names = frozenset(topic.name for topic in self._topics)
+            self._names_changes = self._topics.changes
+        names, changes, access_changes = self._names, self.changes, self._access.changes
+        tried = matches.tried & names if access_changes == matches.access_changes else frozenset()
+        found, pattern = set(tried.intersection(matches.found or ())), compile_pattern(text)
+        for name in sorted(names - tried):
+            yield _AUTHORIZE_COST_US
+            if self._access.may_describe_from_somewhere(principal, name):
+                yield pattern.cost_us(name)
+                if pattern.matches(name):
+                    found.add(name)
+        matches.found, matches.tried = frozenset(found), names
+        matches.changes, matches.access_changes = changes, access_changes

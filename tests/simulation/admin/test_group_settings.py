@@ -78,7 +78,7 @@ def test_settings_apply_to_the_members_of_their_group_only(brokers: Deployment) 
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_invalid_settings_are_refused(size: int) -> None:
-    brokers = Deployment(size, limits=Limits(groups=1))
+    brokers = Deployment(size, limits=Limits(group_settings=1))
     for values in (
         {"share.session.timeout.ms": "45000"},
         {SESSION_TIMEOUT: "soon"},

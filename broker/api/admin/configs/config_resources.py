@@ -74,7 +74,7 @@ def check_group_id(name: str) -> str:
     return name
 
 
-def find_resource(node: Controller, kind: int, name: str) -> Resource:
+def find_resource(node: Controller, kind: int, name: str, owner: str) -> Resource:
     """Return the resource that a request names.
 
     Raises:
@@ -97,7 +97,7 @@ def find_resource(node: Controller, kind: int, name: str) -> Resource:
             node.stored_settings(keys.group_config(check_group_id(name))),
             _no_list,
             lambda values: group_settings.validate(values, node.config),
-            partial(node.configure_group, name),
+            partial(node.configure_group, name, owner),
         )
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
@@ -137,7 +137,7 @@ def alter(
             if times[wanted.resource_type, wanted.resource_name] > 1:
                 raise KafkaError(ErrorCode.invalid_request, "each resource may be named once")
             _check_names(wanted)
-            resource = find_resource(node, wanted.resource_type, wanted.resource_name)
+            resource = find_resource(node, wanted.resource_type, wanted.resource_name, call.caller.owner)
             values = resource.check(changed(resource, wanted))
         except KafkaError as refused:
             report(wanted, refused)

@@ -28,6 +28,8 @@ from broker.groups import (
     SyncRequest,
     SyncResult,
 )
+from broker.groups.budget import Budget
+from txn.ledger import Charges, Ledger, Policy, Resource
 from wire.errors import ErrorCode
 
 GROUP = "orders"
@@ -68,6 +70,7 @@ class World:
     """A group coordinator with a store that can be slow or fail, and a manual clock."""
 
     def __init__(self, *, slow_store: bool = False, **config: int) -> None:
+        self.limits = {one: config.pop(one) for one in Resource if one in config}
         self.config = GroupConfig(**config)
         self.now_ms = 1_000_000
         self.slow_store = slow_store
@@ -80,7 +83,12 @@ class World:
         self.coordinator = self._new_coordinator()
 
     def _new_coordinator(self) -> GroupCoordinator:
-        return GroupCoordinator(self.config, new_member_id=self._new_member_id, store=self._store)
+        return GroupCoordinator(
+            self.config, new_member_id=self._new_member_id, store=self._store, budget=self._new_budget()
+        )
+
+    def _new_budget(self) -> Budget:
+        return Budget(Charges(Ledger(Policy(limits=self.limits))))
 
     def _new_member_id(self, prefix: str) -> str:
         self._ids += 1

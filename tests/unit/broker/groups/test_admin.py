@@ -242,9 +242,7 @@ class TestDelete:
         {"min_session_timeout_ms": 10, "max_session_timeout_ms": 9},
         {"initial_rebalance_delay_ms": -1},
         {"new_member_join_timeout_ms": 0},
-        {"max_groups": 0},
         {"max_members_per_group": 0},
-        {"max_memory_bytes": 0},
     ],
 )
 def test_settings_that_contradict_themselves_are_refused(settings: dict[str, int]) -> None:

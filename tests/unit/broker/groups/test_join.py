@@ -321,7 +321,7 @@ class TestLimits:
         assert sorted(world.member_ids()) == sorted([ben.member_id, carl.member_id])
 
     def test_group_limit(self) -> None:
-        world = World(max_groups=1)
+        world = World(groups=1)
         anna = world.member("anna")
         world.settle(anna)
         other = world.member("ben", group_id="payments")
@@ -331,7 +331,7 @@ class TestLimits:
         world.settle(other)
 
     def test_metadata_memory_limit(self) -> None:
-        world = World(max_memory_bytes=10_000)
+        world = World(group_memory_bytes=10_000)
         anna = world.member("anna")
         world.settle(anna)
         big = world.member("ben", protocols=(("range", bytes(10_000)),))
@@ -342,7 +342,7 @@ class TestLimits:
         assert anna.heartbeat() is ErrorCode.none
 
     def test_existing_member_memory_is_counted_once(self) -> None:
-        world = World(max_memory_bytes=10_000)
+        world = World(group_memory_bytes=10_000)
         anna = world.member("anna", protocols=(("range", bytes(6_000)),))
         world.settle(anna)
         anna.protocols = (("range", bytes(7_000)),)

@@ -239,7 +239,7 @@ def check_books(world: World) -> None:
     for group in rebalancer.groups.values():
         check_group(group)
         used_bytes += sum(member.size_bytes for member in group.members.values())
-        used_bytes += PENDING_BYTES * len(group.pending)
+        used_bytes += sum(PENDING_BYTES + len(member_id) for member_id in group.pending)
         if group.state is GroupState.STABLE and group.joins_held:
             assert world.stores_in_flight, "a join is delayed without reason"
     assert rebalancer.budget.used_bytes == used_bytes

@@ -148,7 +148,7 @@ class TestDurability:
         world.settle(anna, ben)
 
     def test_an_assignment_that_does_not_fit_is_refused(self) -> None:
-        world = World(max_memory_bytes=10_000)
+        world = World(group_memory_bytes=10_000)
         anna = world.member("anna")
         anna.join()
         syncing = anna.sync(assignments=[(anna.member_id, bytes(10_000))])

@@ -6,8 +6,10 @@ from itertools import product
 
 import pytest
 
-from broker.groups.group import Budget, Group
+from broker.groups.budget import Budget
+from broker.groups.group import Group
 from broker.groups.states import TRANSITIONS, GroupState, ImpossibleTransition
+from txn.ledger import Charges, Ledger
 
 
 def test_every_state_has_its_row() -> None:
@@ -16,7 +18,7 @@ def test_every_state_has_its_row() -> None:
 
 @pytest.mark.parametrize(("current", "wanted"), list(product(GroupState, GroupState)))
 def test_only_listed_transitions_are_allowed(current: GroupState, wanted: GroupState) -> None:
-    group = Group("orders", Budget(1))
+    group = Group("orders", Budget(Charges(Ledger())))
     group.state = current
     if wanted in TRANSITIONS[current]:
         group.transition_to(wanted)

@@ -78,7 +78,7 @@ def test_made_up_producers_cause_at_most_one_join_per_range(name: str, joins: in
 
 @pytest.mark.parametrize(
     ("name", "group", "error"),
-    [("x" * 100_000, "g", MAPPING), ("x", "g" * 100_000, ErrorCode.invalid_commit_offset_size)],
+    [("x" * 30_000, "g", MAPPING), ("x", "g" * 30_000, ErrorCode.invalid_commit_offset_size)],
     ids=["transactional id", "group id"],
 )
 def test_oversized_name_in_an_offset_commit_causes_no_join(name: str, group: str, error: ErrorCode) -> None:

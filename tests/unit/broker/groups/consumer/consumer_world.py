@@ -107,6 +107,7 @@ class ConsumerWorld(World):
             access=Authorizer(enabled=False),
             new_member_id=self._new_member_id,
             store=self._store_change,
+            budget=self._new_budget(),
         )
 
     # -- the store

@@ -127,7 +127,7 @@ def test_more_classic_joins_that_are_refused() -> None:
     world = ConsumerWorld(classic={"max_members_per_group": 1})
     world.consumer("carl").join()
     assert world.classic("anna").join_once().answer.error is ErrorCode.group_max_size_reached
-    world = ConsumerWorld(classic={"max_memory_bytes": 10_000})
+    world = ConsumerWorld(classic={"group_memory_bytes": 10_000})
     world.consumer("carl").join()
     many = tuple(f"topic-{number}" for number in range(500))
     assert world.classic("anna", *many).join().answer.error is ErrorCode.group_max_size_reached

@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from broker.groups.consumer import topics as topics_module
 from tests.unit.broker.groups.consumer.consumer_clients import Consumer
 from tests.unit.broker.groups.consumer.consumer_world import GROUP, ConsumerWorld
 from wire.errors import ErrorCode
@@ -131,7 +130,7 @@ def test_member_limit() -> None:
 
 
 def test_group_limit() -> None:
-    world = ConsumerWorld(classic={"max_groups": 2})
+    world = ConsumerWorld(classic={"groups": 2})
     world.consumer("anna").join()
     classic = world.classic("ben", group_id="classic")
     classic.join()
@@ -143,7 +142,7 @@ def test_group_limit() -> None:
 
 
 def test_memory_limit() -> None:
-    world = ConsumerWorld(classic={"max_memory_bytes": 20_000})
+    world = ConsumerWorld(classic={"group_memory_bytes": 20_000})
     (anna,) = world.consumers("anna")
     anna.join()
     budget = world.coordinator._shared.budget
@@ -159,9 +158,8 @@ def test_memory_limit() -> None:
     assert budget.used_bytes == 0
 
 
-def test_too_many_patterns(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(topics_module, "MAX_PATTERNS", 1)
-    world = ConsumerWorld()
+def test_too_many_patterns() -> None:
+    world = ConsumerWorld(classic={"topic_patterns": 1})
     anna, ben, carl = world.consumers("anna", "ben", "carl", topics=None, pattern="a.*")
     assert anna.join().answer.error is ErrorCode.none
     carl.pattern = "b.*"

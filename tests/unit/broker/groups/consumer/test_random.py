@@ -7,6 +7,7 @@ partition. At the end, the remaining members must own all partitions, and vanish
 from __future__ import annotations
 
 import random
+import re
 from collections import Counter
 from typing import Any
 from uuid import UUID
@@ -19,6 +20,7 @@ from broker.groups.group import PENDING_BYTES
 from tests.support.campaigns import campaign_size
 from tests.unit.broker.groups.consumer.consumer_clients import ClassicConsumer, Consumer
 from tests.unit.broker.groups.consumer.consumer_world import GROUP, ConsumerWorld
+from txn.ledger import Resource
 from wire.errors import ErrorCode
 
 STEPS = 250
@@ -249,14 +251,19 @@ def check_books(chaos: Chaos) -> None:
             chaos.seen[f"member {member.state.value}"] += 1
     for classic in world.coordinator._shared.groups.values():
         used_bytes += sum(member.size_bytes for member in classic.members.values())
-        used_bytes += PENDING_BYTES * len(classic.pending)
+        used_bytes += sum(PENDING_BYTES + len(member_id) for member_id in classic.pending)
         chaos.seen["classic"] += bool(classic.members)
     assert not core.groups.keys() & world.coordinator._shared.groups.keys()
     if not world.changes_in_flight:  # a classic group that was upgraded counts until that is durable
         assert core.shared.budget.used_bytes == used_bytes
         assert core.accounting.members == sum(len(group.members) for group in core.groups.values())
     patterns = Counter(p for group in core.groups.values() for p in group.patterns.elements())
-    assert core.patterns._users == dict(patterns)
+    assert {pattern: one.subscribers for (pattern, _), one in core.patterns._matches.items()} == dict(
+        patterns
+    )
+    ledger = core.shared.budget.ledger
+    assert ledger.total(Resource.TOPIC_PATTERNS) == len(patterns)
+    assert ledger.total(Resource.GROUPS) == len(core.groups) + len(core.shared.groups)
 
 
 def check_group(group: ConsumerGroup) -> None:
@@ -347,7 +354,7 @@ def calm(chaos: Chaos) -> None:
     wanted = {
         (topic.name, number)
         for topic in world.topics
-        if any(subscribes(world, client, topic.name) for client in chaos.alive)
+        if any(subscribes(client, topic.name) for client in chaos.alive)
         for number in topic.partitions
     }
     if described.group_type == "consumer":
@@ -357,9 +364,8 @@ def calm(chaos: Chaos) -> None:
         chaos.seen["classic at last"] += 1
 
 
-def subscribes(world: ConsumerWorld, client: Client, topic: str) -> bool:
-    patterns = world.coordinator._consumer.patterns
-    if isinstance(client, NewClient) and client.pattern and topic in patterns.matches(client.pattern):
+def subscribes(client: Client, topic: str) -> bool:
+    if isinstance(client, NewClient) and client.pattern and re.fullmatch(client.pattern, topic):
         return True
     return topic in (client.topics or ())
 

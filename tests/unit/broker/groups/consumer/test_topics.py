@@ -10,8 +10,11 @@ import pytest
 from broker.config.broker_config import read_settings, validated
 from broker.config.sources import ConfigError
 from broker.groups import ConsumerConfig, MigrationPolicy
+from broker.groups.consumer.member import PatternSubscriber
 from broker.groups.consumer.topics import TopicPatterns, topics_hash
+from broker.security.authorizer import Authorizer
 from tests.unit.broker.groups.consumer.consumer_world import Topics
+from txn.ledger import Charges, Ledger
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -23,8 +26,21 @@ def topics() -> Topics:
     return topics
 
 
+def new_patterns(topics: Topics) -> TopicPatterns:
+    return TopicPatterns(topics, Authorizer(enabled=False), Charges(Ledger()))
+
+
+def subscriber(pattern: str) -> PatternSubscriber:
+    return PatternSubscriber(pattern, "User:anna", "")
+
+
+def matches(patterns: TopicPatterns, pattern: str) -> frozenset[str]:
+    assert patterns.advance([subscriber(pattern)])
+    return patterns.matches(subscriber(pattern))
+
+
 def test_pattern_must_match_the_whole_name(topics: Topics) -> None:
-    patterns = TopicPatterns(topics)
+    patterns = new_patterns(topics)
     for pattern, found in {
         "orders": {"orders"},
         "^orders$": {"orders"},
@@ -36,44 +52,58 @@ def test_pattern_must_match_the_whole_name(topics: Topics) -> None:
         "[^b].*": {"orders", "orders.eu"},
         r"\w+\.eu": {"orders.eu"},
     }.items():
-        patterns.check(pattern)
-        patterns.acquire(pattern)
-        assert patterns.matches(pattern) == found, pattern
+        patterns.check(subscriber(pattern), "")
+        patterns.acquire(subscriber(pattern), "")
+        assert matches(patterns, pattern) == found, pattern
 
 
 def test_matches_follow_topic_changes(topics: Topics) -> None:
-    patterns = TopicPatterns(topics)
-    patterns.acquire("o.*")
-    before = patterns.matches("o.*")
-    assert patterns.matches("o.*") is before
+    patterns = new_patterns(topics)
+    patterns.acquire(subscriber("o.*"), "")
+    before = matches(patterns, "o.*")
+    assert matches(patterns, "o.*") is before
     topics.make("other", 1)
     topics.delete("orders")
-    assert patterns.matches("o.*") == {"orders.eu", "other"}
+    assert matches(patterns, "o.*") == {"orders.eu", "other"}
 
 
 def test_a_pattern_is_forgotten_with_its_last_user(topics: Topics) -> None:
-    patterns = TopicPatterns(topics)
-    patterns.acquire("a")
-    patterns.acquire("a")
-    patterns.release("a")
+    patterns = new_patterns(topics)
+    patterns.acquire(subscriber("a"), "")
+    patterns.acquire(subscriber("a"), "")
+    patterns.release(subscriber("a"))
     assert len(patterns) == 1
-    patterns.release("a")
+    patterns.release(subscriber("a"))
     assert len(patterns) == 0
 
 
-@pytest.mark.parametrize("pattern", ["(", "[a", "a**", "(?=a)", r"(a)\1", "a{1001}", "x" * 5_000])
+@pytest.mark.parametrize(
+    "pattern",
+    [
+        "(",
+        "[a",
+        "a**",
+        "(?=a)",
+        r"(a)\1",
+        "a{1001}",
+        "x" * 5_000,
+        "a{0,1000}" * 40,
+        "(a{0,31}){0,31}" * 9,
+        r"\pL{0}" * 9,
+    ],
+)
 def test_patterns_that_are_refused(topics: Topics, pattern: str) -> None:
     with pytest.raises(KafkaError) as refused:
-        TopicPatterns(topics).check(pattern)
+        new_patterns(topics).check(subscriber(pattern), "")
     assert refused.value.code is ErrorCode.invalid_regular_expression
 
 
 def test_pathological_pattern_is_matched_quickly(topics: Topics) -> None:
     """A backtracking regex engine would not finish on this pattern."""
     topics.make("a" * 200 + "!", 1)
-    patterns = TopicPatterns(topics)
-    patterns.acquire("(a|a?)+(a|a?)+(a|a?)+b")
-    assert patterns.matches("(a|a?)+(a|a?)+(a|a?)+b") == frozenset()
+    patterns = new_patterns(topics)
+    patterns.acquire(subscriber("(a|a?)+(a|a?)+(a|a?)+b"), "")
+    assert matches(patterns, "(a|a?)+(a|a?)+(a|a?)+b") == frozenset()
 
 
 def test_hash_covers_topic_ids_partition_counts_and_names(topics: Topics) -> None:
