@@ -65,7 +65,7 @@ class ClusterNode:
         """Load the node's state from its disk. Blocks.
 
         Raises:
-            OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
+            OSError, CorruptLog: The files are unreadable or damaged.
             Fatal: The data directory must not be used.
         """
         config, scheduler = env.config, env.scheduler
@@ -108,7 +108,7 @@ class ClusterNode:
             log_config=self.topics.log_config,
             events=self,
             fatal=env.fatal,
-            rpc=self.rpc,
+            refills=self.consensus.refills,
             disk_reserve_bytes=config.disk_reserve_bytes,
             repairs_damage=env.may_rebuild,
         )
@@ -118,7 +118,7 @@ class ClusterNode:
             remove_durable_ends(env.disk)
         else:
             self._durable_ends = DurableEnds(
-                env.disk, scheduler, self.replica_manager, self.metadata.log.record_watermark
+                env.disk, scheduler, self.replica_manager, self.metadata.log.replica
             )
         self.view: RangesView = RangesView(
             self.membership, self.host, scheduler, self.topics, self.replica_manager, leaders
@@ -379,9 +379,9 @@ class ClusterNode:
         self.tasks.close()
         self.host.close()
         self.replica_manager.close()
+        self.consensus.close(replicas_are_flushed=has_opened_all)
         if self._durable_ends is not None:
             self._durable_ends.close()
-        await self.consensus.close(replicas_are_flushed=has_opened_all)
 
 
 async def _then(work: Awaitable[None], done: Callable[[], object]) -> None:

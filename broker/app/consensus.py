@@ -5,26 +5,25 @@ from __future__ import annotations
 import logging
 from dataclasses import replace
 from functools import partial
-from typing import Final, Protocol
+from typing import Protocol
 
 from broker.app.cluster_membership import ClusterMembership
 from broker.app.environment import Environment
 from broker.app.lost_state import LostState
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
+from broker.replicas.integrity.durable_ends import read_durable_ends
 from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
+from broker.replicas.raft.metadata_log import MetadataLog
 from broker.replicas.raft.peer_links import PeerLinks
-from broker.replicas.raft.raft_log import LogLimits
+from broker.replicas.raft.refill import Refills
 from raftish.host.host import Host
 from raftish.tasks import completion
 from txn.store import MetaStore, Options
 
 log = logging.getLogger("sealog")
-
-SINGLE_BROKER_LOG: Final = LogLimits(part_bytes=4 << 20, keep_bytes=0)
-"""Without followers, the metadata log is needed only after its snapshot. A start reads all of it."""
 
 
 class MetadataListener(Protocol):
@@ -57,20 +56,9 @@ class Consensus:
             tick_ms=env.raft_config.heartbeat_ms / 4,
         )
         self.lost_state = LostState(disk, self.hard_states, self.host, may_rebuild=env.may_rebuild)
+        self.refills = Refills(disk, scheduler, links.rpc)
         self.metadata = self.lost_state.open_metadata(
-            partial(
-                MetadataGroup,
-                node_id,
-                disk,
-                scheduler,
-                METADATA_DIRECTORY,
-                rpc=links.rpc,
-                on_lead=listener.on_metadata_lead,
-                on_follow=listener.on_metadata_follow,
-                fatal=env.fatal,
-                options=Options(snapshot_log_bytes=env.config.snapshot_log_bytes),
-                limits=LogLimits() if peers else SINGLE_BROKER_LOG,
-            ),
+            partial(self._load_metadata, env, listener),
             has_peers=len({*peers, *membership.join.addresses}) > 1,
         )
         if self.hard_states.is_new and (self.metadata.log.last_index or disk.list("ranges")):
@@ -80,6 +68,25 @@ class Consensus:
             )
         if not peers and disk.list("ranges") and not self.metadata.log.last_index:
             raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
+
+    def _load_metadata(self, env: Environment, listener: MetadataListener) -> MetadataGroup:
+        table = self.hard_states
+        metadata_log = MetadataLog(
+            env.node_id,
+            env.disk,
+            env.scheduler,
+            durable_ends=None if env.peers else read_durable_ends(env.disk).get(METADATA_GROUP),
+            has_all_writes=METADATA_GROUP in table and not table.state(METADATA_GROUP).suspect,
+        )
+        return MetadataGroup(
+            metadata_log,
+            env.scheduler,
+            self.refills,
+            on_lead=listener.on_metadata_lead,
+            on_follow=listener.on_metadata_follow,
+            fatal=env.fatal,
+            options=Options(snapshot_log_bytes=env.config.snapshot_log_bytes),
+        )
 
     async def join_metadata_group(self) -> bool:
         """Join once the cluster has accepted this node. Returns False if it stops first. Raises OSError or `Fatal`."""
@@ -93,13 +100,12 @@ class Consensus:
         self._membership.joined(self.metadata.group)
         return True
 
-    async def close(self, *, replicas_are_flushed: bool) -> None:
+    def close(self, *, replicas_are_flushed: bool) -> None:
         """Close and flush the metadata replica. Record a clean stop if nothing on this node is left unflushed."""
         self.metadata.close()
         try:
-            await completion(self.metadata.log.when_all_durable)
+            self.metadata.log.close()
             if replicas_are_flushed:
-                self.metadata.log.record_watermark(flush=True)
                 mark_clean_stop(self._disk, self.hard_states)
         except OSError as failure:
             log.error("cannot record the clean stop: %s", failure)

@@ -10,16 +10,15 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST, make_dir_durable
+from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.raft_log import CorruptRaftLog
 from raftish.host.host import Host
 from raftish.tasks import completion
 from storage.io.disk import Disk
-from txn.store import CorruptStore
+from storage.segment.format import CorruptLog, UnknownFormat
 
 log = logging.getLogger("sealog")
 
@@ -79,7 +78,7 @@ class LostState:
         """Load the metadata replica. If its files are damaged or missing, set them aside and start an empty one.
 
         Raises:
-            CorruptRaftLog, CorruptStore: The files are damaged, and the replica cannot be rebuilt.
+            CorruptLog: The files are damaged, and the replica cannot be rebuilt.
         """
         table = self._hard_states
         if not (self._may_rebuild and has_peers and METADATA_GROUP in table):
@@ -88,12 +87,12 @@ class LostState:
         if self._disk.list(METADATA_DIRECTORY):
             try:
                 return load()
-            except (CorruptRaftLog, CorruptStore) as damage:
+            except UnknownFormat:
+                raise  # Files of a newer format are not damaged, and must not be replaced.
+            except CorruptLog as damage:
                 reason = str(damage)
         log.error("The cluster metadata on this node is damaged and is rebuilt from its peers: %s", reason)
         table.write(METADATA_GROUP, table.state(METADATA_GROUP).marked_rebuilding())
         table.flush()
-        set_aside(self._disk, f"{METADATA_DIRECTORY}/log")
         set_aside(self._disk, METADATA_DIRECTORY)
-        make_dir_durable(self._disk, METADATA_DIRECTORY)
         return load()

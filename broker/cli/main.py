@@ -68,7 +68,6 @@ def serve(**options: Any) -> None:
     from broker.metadata.data_directory import ForeignDataDirectory
     from broker.metadata.fatal import Fatal
     from broker.monitoring.logs import configure_logging
-    from broker.replicas.raft.raft_log import CorruptRaftLog
     from storage.io.disk_guard import NO_SPACE
     from storage.io.real_disk import LockHeld
     from storage.segment.format import CorruptLog
@@ -86,7 +85,7 @@ def serve(**options: Any) -> None:
         raise click.ClickException(
             f"{config.data}: another sealog process uses this data directory ({error})"
         ) from error
-    except (ForeignDataDirectory, CorruptLog, CorruptRaftLog, Fatal, MetaStoreError) as error:
+    except (ForeignDataDirectory, CorruptLog, Fatal, MetaStoreError) as error:
         raise click.ClickException(f"{config.data}: {error}") from error
     except KafkaError as error:
         # Recovery found damage while it scanned a log for transactions.

@@ -35,8 +35,6 @@ CODEC: Final = MessageCodec(
         ranges.SealRequest,
         shards.ProducerIdsRequest,
         shards.SinkOffsetsRequest,
-        transfer.OpenSnapshotRequest,
-        transfer.SnapshotChunkRequest,
         transfer.ListSegmentsRequest,
         transfer.SegmentChunkRequest,
         transfer.RollRequest,

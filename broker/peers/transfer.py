@@ -1,4 +1,4 @@
-"""Messages that copy a metadata snapshot or sealed segments to a replica that is behind. Tags 40 to 59."""
+"""Messages that copy sealed segments to a replica that is behind. Tags 40 to 59."""
 
 from __future__ import annotations
 
@@ -21,23 +21,6 @@ class FetchFailed(Exception):
 class Chunk(PeerMessage, frozen=True, tag=40):
     data: bytes | None
     """Up to `CHUNK_BYTES` from the requested position; None if the source no longer has the file."""
-
-
-class SnapshotInfo(PeerMessage, frozen=True, tag=42):
-    lsn: NonNegative
-    """The index of the last entry in the snapshot; 0 if the source has no snapshot."""
-    size: NonNegative
-
-
-class OpenSnapshotRequest(Request[SnapshotInfo], frozen=True, tag=41):
-    """A follower to the metadata leader: open your newest snapshot for me."""
-
-
-class SnapshotChunkRequest(Request[Chunk], frozen=True, tag=43):
-    """Read from the snapshot that `OpenSnapshotRequest` opened."""
-
-    lsn: NonNegative
-    position: NonNegative
 
 
 class SegmentFile(NamedTuple):

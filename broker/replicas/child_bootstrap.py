@@ -17,8 +17,7 @@ from typing import Final, TypeVar
 from broker.metadata.records import RangeRecord, directory, first_segment
 from broker.peers.transfer import FetchFailed
 from broker.replicas.hosted import HostedReplica
-from broker.replicas.raft.range_fetch import SegmentFetch
-from raftish.net.rpc import RpcEndpoint
+from broker.replicas.raft.refill import Refills
 from raftish.tasks import Signal, TaskScope, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk, load_ends
@@ -45,27 +44,24 @@ class ChildBootstrap:
 
     def __init__(
         self,
-        node_id: int,
         disk: Disk,
         scheduler: Scheduler,
         hosted_of: Callable[[int], HostedReplica | None],
         log_config: Callable[[RangeRecord], LogConfig],
         created: Callable[[HostedReplica, OSError | None], None],
-        rpc: RpcEndpoint,
+        refills: Refills,
     ) -> None:
-        self._node_id = node_id
         self._disk = disk
         self._scheduler = scheduler
         self._hosted_of = hosted_of
         self._log_config = log_config
         self._created = created
-        self._rpc = rpc
+        self._refills = refills
         self._tasks: dict[HostedReplica, TaskScope] = {}
         self._writing: set[HostedReplica] = set()
         """Children whose directory is being completed. That step cannot be cancelled."""
         self._parents_changed = Signal()
         self._is_check_due = False
-        self._attempts = 0
 
     def begin(self, child: HostedReplica, *, from_peer: bool = False) -> None:
         """Start creating the child. With `from_peer`, the local replicas of its parents are not used."""
@@ -116,7 +112,7 @@ class ChildBootstrap:
                     await self._write(child, make_child, parents)
                     return
             else:
-                ancestry = await self._fetch_ancestors(child)
+                ancestry = await self._refills.in_turn(partial(self._fetch_ancestors, child))
                 if ancestry is not None:
                     await self._write(child, complete_child, ancestry)
                     return
@@ -142,17 +138,10 @@ class ChildBootstrap:
         return found
 
     async def _fetch_ancestors(self, child: HostedReplica) -> Ancestry | None:
-        """Copy the inherited segments from the next of the child's other replicas. Return None if that failed."""
-        others = [node for node in child.record.replicas if node != self._node_id]
-        if not others:
-            return None
-        self._attempts += 1
-        source = others[self._attempts % len(others)]
+        """Copy the inherited segments from another replica of the child. Return None if that failed."""
         staging = AncestorStaging(self._disk, directory(child.number), child.record.id)
         try:
-            await SegmentFetch(
-                child.number, staging, self._disk, self._scheduler, self._rpc, source
-            ).fetch_ancestors()
+            await self._refills.copy(child.number, staging, child.record.replicas)
         except FetchFailed as error:
             log.info("cannot create the replica of range group %d yet: %s", child.number, error)
             return None

@@ -56,6 +56,8 @@ class HostedReplica:
         """
         self.repair: TaskScope | None = None
         """The running repair, if there is one."""
+        self.snapshot_install: TaskScope | None = None
+        """The snapshot installation that is queued or running, if there is one."""
         self.leader_since_ms = self.leader_since_monotonic_ms = 0
         """When the leader or the term last changed, on the wall clock and on the monotonic clock."""
 
@@ -76,6 +78,11 @@ class HostedReplica:
             log.error("The replica of range %s on this node is damaged: %s", self.name, damage)
         self.damage = str(damage)
         self.note_change()
+
+    def stop_snapshot_install(self) -> None:
+        if self.snapshot_install is not None:
+            self.snapshot_install.close()
+            self.snapshot_install = None
 
     def stop_repair(self) -> None:
         if self.repair is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
@@ -10,15 +11,16 @@ from typing import Final, Protocol
 from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory, first_segment
+from broker.peers.transfer import FetchFailed
 from broker.replicas.child_bootstrap import ChildBootstrap, new_range
 from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.range_group import RangeGroup
-from broker.replicas.snapshot_installs import Restorable, Restores
+from broker.replicas.raft.refill import Refills
 from raftish.core.messages import SnapshotRequest
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
-from raftish.net.rpc import RpcEndpoint
+from raftish.tasks import TaskScope
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE, DiskGuard
@@ -83,8 +85,6 @@ class ReplicaOwner(Protocol):
 
     def record(self, group: int) -> RangeRecord | None: ...
 
-    def replica_of(self, group: int) -> RangeReplica | None: ...
-
     def remove(self, hosted: HostedReplica) -> None: ...
 
     def leave(self, hosted: HostedReplica) -> None: ...
@@ -104,15 +104,15 @@ class ReplicaLoader:
         scheduler: Scheduler,
         host: Host,
         hard_states: HardStateTable,
-        rpc: RpcEndpoint,
+        refills: Refills,
         events: ReplicaEvents,
         *,
         log_config: Callable[[RangeRecord], LogConfig],
         fatal: Callable[[Exception], None],
     ) -> None:
-        self.restores = Restores(disk, scheduler, owner.replica_of, rpc)
+        self._refills = refills
         self._owner = owner
-        self._node_id = rpc.node_id
+        self._node_id = refills.node_id
         self._disk = disk
         self._scheduler = scheduler
         self._host = host
@@ -121,7 +121,7 @@ class ReplicaLoader:
         self._log_config = log_config
         self._fatal = fatal
         self._child_bootstrap = ChildBootstrap(
-            rpc.node_id, disk, scheduler, owner.hosted.get, log_config, self._on_child_created, rpc
+            disk, scheduler, owner.hosted.get, log_config, self._on_child_created, refills
         )
         self._unverified: dict[HostedReplica, RangeReplica] = {}
         """Open replicas that begin after the known log starts. They wait for `on_caught_up`."""
@@ -129,7 +129,6 @@ class ReplicaLoader:
 
     def close(self) -> None:
         self._is_closed = True
-        self.restores.close()
         self._child_bootstrap.close()
         while self._unverified:
             self._unverified.popitem()[1].close(flush=False)
@@ -406,31 +405,37 @@ class ReplicaLoader:
         replica.reconfigure(self._log_config(hosted.record))
         replica.on_damage = hosted.note_change
         hosted.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
+        self._refills.replicas[hosted.number] = replica
 
     def _restore(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
         """Queue a snapshot installation, because the leader no longer has the entries that this replica needs."""
+        hosted.snapshot_install = TaskScope()
+        hosted.snapshot_install.spawn(self._install_snapshot(hosted, request, done))
+
+    async def _install_snapshot(self, hosted: HostedReplica, request: SnapshotRequest, done: Done) -> None:
         assert hosted.range is not None
         assert hosted.deleter is not None
-
-        def opened(replica: RangeReplica) -> None:
+        refills = self._refills
+        try:
+            await refills.in_turn(partial(refills.install_snapshot, hosted.number, hosted.deleter, request))
+            replica = self._open_existing(hosted)
+        except FetchFailed as error:
+            done(error)
+        except (OSError, CorruptLog) as error:
+            log.error("cannot install a snapshot in %s: %s", directory(hosted.number), error)
+            failure = error if isinstance(error, OSError) else OSError(errno.EIO, str(error))
+            hosted.range.replica.fail(failure)
+            if hosted.stage is Stage.HERE:
+                hosted.move(Stage.FAILED)
+            if hosted.raft_group is not None:
+                hosted.raft_group.fail(failure)
+        else:
+            hosted.range.replaced(replica)
             self._attach(hosted, replica)
             self._events.on_open(hosted.number)
             self._child_bootstrap.check_soon()
-
-        def failed(error: OSError) -> None:
-            log.error("cannot install a snapshot in %s: %s", directory(hosted.number), error)
-            replica, group = hosted.replica, self._host.groups.get(hosted.number)
-            if replica is not None:
-                replica.fail(error)
-            if hosted.stage is Stage.HERE:
-                hosted.move(Stage.FAILED)
-            if group is not None:
-                group.fail(error)
-
-        one = Restorable(
-            hosted.number, hosted.range, hosted.deleter, partial(self._open_existing, hosted), opened, failed
-        )
-        self.restores.begin(one, request, done)
+            done(None)
+        hosted.snapshot_install = None
 
     def _led(self, hosted: HostedReplica) -> None:
         hosted.leader_since_ms = self._scheduler.now_ms()

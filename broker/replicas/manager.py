@@ -24,9 +24,9 @@ from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
 from broker.replicas.loader import CREATE_AGAIN_MS, ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.refill import Refills
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
-from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
@@ -67,7 +67,7 @@ class ReplicaManager:
         log_config: Callable[[RangeRecord], LogConfig],
         events: ReplicaEvents,
         fatal: Callable[[Exception], None],
-        rpc: RpcEndpoint,
+        refills: Refills,
         disk_reserve_bytes: int,
         repairs_damage: bool,
     ) -> None:
@@ -96,16 +96,16 @@ class ReplicaManager:
         host.on_activity = self.changes.note
         self._changed = self.changes.reader()
         self._faulty: set[int] = set()
-        self._node_id = rpc.node_id
+        self._node_id = refills.node_id
         self._disk = disk
         self._scheduler = scheduler
         self._host = host
         self._hard_states = hard_states
         self._events = events
+        self.refills = refills
         self._loader = ReplicaLoader(
-            self, disk, scheduler, host, hard_states, rpc, events, log_config=log_config, fatal=fatal
+            self, disk, scheduler, host, hard_states, refills, events, log_config=log_config, fatal=fatal
         )
-        self.restores = self._loader.restores
         self._fatal = fatal
         self._records: dict[int, RangeRecord] = {}
         self._queue: list[int] = []
@@ -416,12 +416,13 @@ class ReplicaManager:
 
     def _stop(self, hosted: HostedReplica) -> None:
         group = hosted.number
-        self.restores.forget(group)
         if group in self._host.groups:
             self._host.remove(group, wake_peers=hosted.stage is not Stage.REMOVING)
         self._close_replica(hosted)
 
     def _close_replica(self, hosted: HostedReplica) -> None:
+        hosted.stop_snapshot_install()
+        self.refills.replicas.pop(hosted.number, None)
         if hosted.deleter is not None:
             hosted.deleter.close()
         group, replica = hosted.number, hosted.replica

@@ -37,9 +37,8 @@ PINNED = {
 REPLACED = {"open", "pwritev", "rename"}
 INVENTORY = {
     "raft/hard-states": {"pwritev"},
-    "raft/metadata/log/*.raft": {"pwritev"},
-    "raft/metadata/log/durable": {"pwritev"},
-    "raft/metadata/snapshot-*.new": REPLACED,
+    "raft/metadata/*.ckpt": {"remove"},
+    "raft/metadata/*.seg": {"open", "allocate", "pwritev", "drain", "truncate"},
     "ranges/*": {"make_dir", "remove_dir"},
     "ranges/*/*.ckpt": {"remove"},
     "ranges/*/*.ckpt.tmp": REPLACED | {"remove"},

@@ -6,13 +6,10 @@ The package is a self-contained library and does not interpret its records. See 
     core                    operations, the in-memory state, watches; no I/O
     journal                 the interface that makes batches durable
     replicated, leading     `Replicated`: one node's copy of a store that has its own Raft group
-    replicated_snapshots,   the snapshot of such a store
-    snapshot_file, frames
 """
 
 from txn.store.core.errors import (
     Conflict,
-    CorruptStore,
     Diverged,
     InvalidOperation,
     LimitExceeded,
@@ -21,7 +18,6 @@ from txn.store.core.errors import (
     OutcomeUnknown,
     StoreFailed,
     TryAgain,
-    UnknownFormat,
 )
 from txn.store.core.ops import (
     ABSENT,
@@ -46,7 +42,6 @@ __all__ = [
     "Applied",
     "Change",
     "Conflict",
-    "CorruptStore",
     "Delete",
     "Diverged",
     "Entry",
@@ -65,7 +60,6 @@ __all__ = [
     "Snapshot",
     "StoreFailed",
     "TryAgain",
-    "UnknownFormat",
     "Value",
     "Watch",
 ]

@@ -6,68 +6,68 @@
 replaced.
 
 A batch's lsn is its index in the Raft log. Entries that are not batches also take indexes; see `passed`. The owner,
-such as `broker/replicas/raft/metadata_group.py`, runs Raft itself.
+such as `broker/replicas/raft/metadata_group.py`, runs Raft and stores the log and the snapshots.
 """
 
 from __future__ import annotations
 
-import gc
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 
 import msgpack
 
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
 from txn.store.core.errors import Diverged, InvalidOperation, NotLeading, StoreFailed
 from txn.store.core.ops import Record, Value
 from txn.store.core.schema import Options
 from txn.store.core.state import Batch, State
 from txn.store.core.watches import Entry, Snapshot, Watches
-from txn.store.frames import Image
 from txn.store.leading import FollowerJournal, LeaderJournal, Proposer
-from txn.store.replicated_snapshots import ReplicatedSnapshots, load_newest
 from txn.store.store import MetaStore
 
 
-class Replicated:
-    """The state machine of a replicated store. Create it with `open`."""
+def decode_batch(payload: bytes) -> tuple[dict[str, Value], list[str]]:
+    """Return the new values and the deleted keys of a batch as `MetaStore` encodes it."""
+    _, flat, deletes = msgpack.unpackb(payload, strict_map_key=False)
+    return dict(zip(flat[::2], flat[1::2], strict=True)), deletes
 
-    def __init__(
-        self, disk: Disk, directory: str, scheduler: Scheduler, options: Options, image: Image
-    ) -> None:
+
+@dataclass(slots=True)
+class Image:
+    """A store's records as of `lsn`, rebuilt from its log. The defaults describe an empty store.
+
+    Add the batches and the snapshot parts in log order, from the start of the log or from before a complete snapshot.
+    """
+
+    records: dict[str, Record] = field(default_factory=dict)
+    lsn: int = 0
+
+    def add_batch(self, lsn: int, payload: bytes) -> None:
+        puts, deletes = decode_batch(payload)
+        self.records.update((key, Record(value, lsn)) for key, value in puts.items())
+        for key in deletes:
+            self.records.pop(key, None)  # The snapshot may not have reached this key yet.
+
+    def add_snapshot_part(self, part: bytes) -> None:
+        for key, value, version in msgpack.unpackb(part, strict_map_key=False):
+            self.records[key] = Record(value, version)
+
+
+class Replicated:
+    """The state machine of a replicated store."""
+
+    def __init__(self, scheduler: Scheduler, options: Options, image: Image) -> None:
         self.applied_lsn = image.lsn
         """The index of the last applied Raft entry, whether or not it is a batch."""
-        self.note: Value = image.note
-        """The owner's data from the snapshot that was last loaded or installed, or None."""
         self._options = options
         self._scheduler = scheduler
         self._committed_lsn = image.lsn
         self._state = State(max_key_bytes=options.max_key_bytes, records=image.records, lsn=image.lsn)
         self._watches = Watches(scheduler, self._committed_under)
         self._leading: LeaderJournal | None = None
-        self.snapshots = ReplicatedSnapshots(
-            disk, directory, scheduler, options, self._state, image.snapshot_bytes
-        )
         self._following = FollowerJournal(scheduler, image.lsn)
         self.view = self._store(self._following)
         """A read-only store for the node's lifetime. On the leader, reads include uncommitted batches."""
-
-    @classmethod
-    def open(
-        cls, disk: Disk, directory: str, scheduler: Scheduler, options: Options | None = None
-    ) -> Replicated:
-        """Load the newest snapshot, or start empty if there is none. Blocks on disk I/O.
-
-        Raises `CorruptStore`, `UnknownFormat` or OSError.
-        """
-        # Loading creates millions of live objects, and collecting would double its time.
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return cls(disk, directory, scheduler, options or Options(), load_newest(disk, directory))
-        finally:
-            if was_enabled:
-                gc.enable()
 
     def _store(self, journal: FollowerJournal | LeaderJournal) -> MetaStore:
         return MetaStore(self._options, self._state, journal, self._watches)
@@ -106,7 +106,6 @@ class Replicated:
             batch = self._decode(lsn, payload)
             self._state.commit(batch)
         self._committed_lsn = lsn
-        self.snapshots.grew(len(payload))
         self._watches.publish(lsn, batch.effects)
         self._advance(lsn)
 
@@ -125,9 +124,7 @@ class Replicated:
 
     def _decode(self, lsn: int, payload: bytes) -> Batch:
         try:
-            _, flat, deletes = msgpack.unpackb(payload, strict_map_key=False)
-            puts = dict(zip(flat[::2], flat[1::2], strict=True))
-            return self._state.plan_given(lsn, puts, deletes)
+            return self._state.plan_given(lsn, *decode_batch(payload))
         except (ValueError, TypeError, msgpack.UnpackException, InvalidOperation) as error:
             raise Diverged(f"committed batch {lsn} does not apply to the local state: {error}") from error
 
@@ -156,9 +153,23 @@ class Replicated:
 
     # Snapshots.
 
-    def snapshot(self, note: Value) -> None:
-        """Start writing a snapshot of the committed state, unless one is in progress."""
-        self.snapshots.begin(self.applied_lsn, list(self._uncommitted), note)
+    def snapshot_parts(self) -> Iterator[bytes]:
+        """Yield the leader's records with their versions, in parts for `Image.add_snapshot_part`.
+
+        The store may change between two parts. Each part must be proposed before the next batch, because it shows
+        the records as all batches so far have left them, committed or not.
+        """
+        options, packer, after = self._options, msgpack.Packer(), None
+        while True:
+            items, size_bytes = [], 0
+            for key, record in self._state.scan("", after, options.snapshot_step_records):
+                items.append(packer.pack([key, *record]))
+                after, size_bytes = key, size_bytes + len(items[-1])
+                if size_bytes >= options.snapshot_step_bytes:
+                    break
+            if not items:
+                return
+            yield b"".join([packer.pack_array_header(len(items)), *items])
 
     def restore(self, image: Image) -> None:
         """Install another node's snapshot, unless the local state is at least as new.
@@ -168,10 +179,8 @@ class Replicated:
         if image.lsn <= self.applied_lsn:
             return
         self.follow(self._following.leader)
-        self.snapshots.drop()
         self._state.replace(image.records, image.lsn)
         self._committed_lsn = image.lsn
-        self.note = image.note
         self._watches.restart()
         self._advance(image.lsn)
 
@@ -181,4 +190,3 @@ class Replicated:
         """Stop participating in the Raft group. Reads still work."""
         self.follow(None)
         self._following.end(failure)
-        self.snapshots.stop()

@@ -3,28 +3,24 @@
 from __future__ import annotations
 
 import json
-import re
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
 import click
 
-from broker.cli.dump import metadata_files, segment_files, text_output
+from broker.cli.dump import segment_files, text_output
 from broker.cli.dump.range_outcomes import RangeOutcomes
 from broker.cli.dump.segment_files import Item, Outcomes, Wanted
 from broker.cli.offline.stopped_node import Metadata, open_directory
 from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.data_directory import has_marker
 from broker.metadata.records import directory
-from broker.replicas.raft.raft_log import CorruptRaftLog
-from storage.segment.format import SIDECAR_SUFFIX, parse_name
-from txn.store import MetaStoreError, frames
+from storage.segment.format import SIDECAR_SUFFIX, CorruptLog, parse_name
 
 _SIDECAR_MAGIC = b"SEALOGST"
 _METADATA = "metadata"
 """DIR/metadata stands for the cluster metadata, as of the end of its log."""
-_METADATA_FILE = re.compile(r"snapshot-\d{10}")
 
 
 @click.command()
@@ -44,7 +40,7 @@ def dump(
     from_offset: int,
     limit: int | None,
 ) -> None:
-    """Print segment files, sidecars and metadata store files. Exits with 1 if one is damaged.
+    """Print segment files, sidecars and the cluster metadata. Exits with 1 if one is damaged.
 
     DIR is a data directory. This also works on the files of a running broker, and on a file that was copied
     elsewhere. DIR/__coordinator_shards with --records shows the records of transactions and consumer groups.
@@ -87,8 +83,7 @@ def _files(given: Path) -> list[Path]:
     found = [
         path
         for name, path in sorted(by_name.items())
-        if ((parsed := parse_name(name)) is not None and parsed.suffix == ".seg")
-        or _METADATA_FILE.fullmatch(name)
+        if (parsed := parse_name(name)) is not None and parsed.suffix == ".seg"
     ]
     if not found:
         raise click.ClickException(f"{given} has no segments")
@@ -97,7 +92,7 @@ def _files(given: Path) -> list[Path]:
 
 def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
     if not path.exists() and (metadata := _metadata(path.parent.resolve())) is not None:
-        yield from metadata_files.dump_records(metadata.records, metadata.last_index)
+        yield from segment_files.dump_metadata(metadata.records, metadata.last_index)
         return
     disk = open_directory(path.parent)
     file = disk.open_readonly(path.name)
@@ -105,8 +100,6 @@ def _items(path: Path, wanted: Wanted) -> Iterator[Item]:
         magic = file.pread(8, 0)
         if magic == _SIDECAR_MAGIC or path.name.endswith(SIDECAR_SUFFIX):
             items = segment_files.dump_sidecar(path.name, file.pread(file.size(), 0))
-        elif magic == frames.FILE_MAGIC or _METADATA_FILE.fullmatch(path.name):
-            items = metadata_files.dump_metadata_file(disk, path.name)
         else:
             items = segment_files.dump_segment(
                 disk,
@@ -135,7 +128,7 @@ def _metadata(root: Path) -> Metadata | None:
         return None
     try:
         return Metadata(disk)
-    except (CorruptRaftLog, MetaStoreError, ValueError, TypeError, OSError):
+    except (CorruptLog, OSError):
         return None
 
 

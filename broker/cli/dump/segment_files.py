@@ -8,12 +8,15 @@ with its position.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 from broker.cli.dump import raft_entries
 from broker.coordinator import shard_log
+from broker.replicas.raft.metadata_log import METADATA_TOPIC_ID, SNAPSHOT_KEY
+from broker.security.audit import REDACTED
+from broker.security.records import USERS
 from storage.io.disk import Disk
 from storage.log.sealed import skip_aborted
 from storage.segment.cache import SegmentCache
@@ -21,6 +24,7 @@ from storage.segment.format import ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, Corru
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 from storage.segment.sidecar import Sidecar, decode_sidecar, read_sidecar
+from txn.store.replicated import Image, decode_batch
 from wire.errors import KafkaError
 from wire.records.encoding import iterate_records
 
@@ -149,7 +153,9 @@ def _entries(
                 return
             wanted.left -= 1
         yield _batch(entry, _outcome(entry, settled, outcomes), index)
-        if wanted.records:
+        if wanted.records and segment.header.topic_id == METADATA_TOPIC_ID:
+            yield from _metadata_changes(segment, entry, index or 0)
+        elif wanted.records:
             yield from _changes(segment, entry) if of_shards else _records(segment, entry, wanted)
     if sealed:
         if scanner.position != segment.end:
@@ -240,6 +246,32 @@ def _changes(segment: Segment, entry: ScannedEntry) -> Iterator[Item]:
         for key, value in zip(puts[::2], puts[1::2], strict=True):
             yield {"kind": "put", **place, "key": key, "value": plain(value)}
         yield from ({"kind": "delete", **place, "key": key} for key in deletes)
+
+
+def _metadata_changes(segment: Segment, entry: ScannedEntry, index: int) -> Iterator[Item]:
+    """Yield what an entry of the metadata log does to the store. A snapshot's records keep their own lsns."""
+    (record,) = iterate_records(segment.file().pread(entry.size, entry.position + ENTRY_HEADER_BYTES))
+    if record.value is None:
+        return
+    if record.key == SNAPSHOT_KEY:
+        image = Image()
+        image.add_snapshot_part(record.value)
+        for key, (value, version) in image.records.items():
+            yield from dump_metadata({key: value}, version, entry.position)
+    else:
+        puts, deletes = decode_batch(record.value)
+        yield from dump_metadata(puts, index, entry.position)
+        yield from (
+            {"kind": "delete", "position": entry.position, "lsn": index, "key": key} for key in deletes
+        )
+
+
+def dump_metadata(records: Mapping[str, Any], lsn: int, position: int = 0) -> Iterator[Item]:
+    """Yield records of the cluster metadata, by key."""
+    for key, value in sorted(records.items()):
+        # Dumps end up in bug reports, and password hashes can be cracked.
+        shown = REDACTED if key.startswith(USERS) else plain(value)
+        yield {"kind": "put", "position": position, "lsn": lsn, "key": key, "value": shown}
 
 
 def as_text(data: bytes | None) -> Any:

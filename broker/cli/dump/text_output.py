@@ -136,10 +136,6 @@ def _outcomes(item: Item) -> str:
     return "\n".join(lines)
 
 
-def _metadata(item: Item) -> str:
-    return f"{item['path']}: snapshot of the metadata store"
-
-
 def _put(item: Item) -> str:
     return f"  @{item['position']} {item['lsn']} put {json.dumps(item['key'])} {json.dumps(item['value'])}"
 
@@ -159,7 +155,6 @@ _LINES = {
     "record": _record,
     "entry": _entry,
     "outcomes": _outcomes,
-    "metadata": _metadata,
     "put": _put,
     "delete": _delete,
     "problem": _problem,

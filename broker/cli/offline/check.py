@@ -1,4 +1,4 @@
-"""Read-only checks of a node's metadata log and snapshot, its hard states, and its set of replicas.
+"""Read-only checks of a node's metadata, its hard states, and its set of replicas.
 
 States that a crash or a lagging replica can leave behind are not damage. They get a status other than "corrupt",
 and the next start repairs them.
@@ -9,8 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import pairwise
-from typing import Final, Literal
+from typing import Literal
 
 from broker.app.fenced_nodes import RECOVERING
 from broker.cli.offline.stopped_node import Metadata, has_files, inspect_replica, is_range, open_hard_states
@@ -19,13 +18,10 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.io.disk import Disk
 from storage.segment.format import CorruptLog
-from txn.store import MetaStoreError
 
 Status = Literal["ok", "torn tail", "left over", "not here yet", "corrupt"]
-_LOG: Final = f"{METADATA_DIRECTORY}/log"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +58,7 @@ def check_node(disk: Disk) -> Iterator[Finding]:
         yield Finding(HARD_STATES, "ok", f"hard states of {len(table.groups)} Raft groups")
         try:
             metadata = Metadata(disk)
-        except (CorruptRaftLog, MetaStoreError, ValueError, TypeError) as error:
+        except CorruptLog as error:
             yield Finding(METADATA_DIRECTORY, "corrupt", str(error))
             return
         yield from _check_metadata(metadata, table)
@@ -70,21 +66,12 @@ def check_node(disk: Disk) -> Iterator[Finding]:
 
 
 def _check_metadata(metadata: Metadata, table: HardStateTable) -> Iterator[Finding]:
-    terms = metadata.terms
-    if metadata.torn is not None:
-        path, position = metadata.torn
-        yield Finding(path, "torn tail", f"the data after byte {position} is not a valid entry")
-    if not metadata.log_goes_on:
-        yield Finding(_LOG, "left over", "the log does not continue the snapshot, which replaces it")
-    fallen = next((one for one in pairwise(terms) if one[0] > one[1]), None)
-    if fallen is not None:
-        yield Finding(_LOG, "corrupt", f"an entry of term {fallen[1]} follows one of term {fallen[0]}")
     if METADATA_GROUP not in table:
         if metadata.last_index:
             yield Finding(HARD_STATES, "corrupt", "the metadata group has a log but no hard state")
         return
     promised = table.state(METADATA_GROUP).term
-    newest = max([metadata.last_term, *terms])
+    newest = metadata.last_term
     if promised < newest:
         yield Finding(
             HARD_STATES,
@@ -95,8 +82,7 @@ def _check_metadata(metadata: Metadata, table: HardStateTable) -> Iterator[Findi
     yield Finding(
         METADATA_DIRECTORY,
         "ok",
-        f"{len(metadata.records)} records, {max(len(terms) - 1, 0)} entries in the log, the last one "
-        f"{metadata.last_index} of term {metadata.last_term}, snapshot as of {metadata.snapshot_lsn}",
+        f"{len(metadata.records)} records as of entry {metadata.last_index} of term {metadata.last_term}",
     )
 
 

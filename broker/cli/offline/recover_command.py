@@ -14,7 +14,6 @@ import click
 from broker.cli.admin.common import print_json
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery, name_of
 from broker.metadata.fatal import Fatal
-from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.io.real_disk import LockHeld, RealDisk
 from storage.segment.format import CorruptLog
 from txn.store import MetaStoreError
@@ -55,7 +54,7 @@ def recover(data: str, *, as_json: bool, accept_data_loss: bool, replace_lost: b
             lock.release()
     except LockHeld as error:
         raise click.ClickException(f"{data}: the node is running ({error}): stop it first") from error
-    except (CannotRecover, CorruptRaftLog, CorruptLog, MetaStoreError, Fatal, OSError) as error:
+    except (CannotRecover, CorruptLog, MetaStoreError, Fatal, OSError) as error:
         raise click.ClickException(f"{data}: {error}") from error
     finally:
         disk.close()

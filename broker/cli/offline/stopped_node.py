@@ -6,34 +6,28 @@ The metadata is replayed to the end of the node's log, so it may include uncommi
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
-
-import msgpack
 
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
-from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, NoRaftLog
+from broker.replicas.raft.metadata_log import METADATA_TOPIC_ID, replay
 from raftish.core import membership
-from raftish.core.entries import Entry, Kind
 from raftish.core.membership import Membership
 from storage.io.disk import Disk
 from storage.io.real_disk import RealDisk
 from storage.log.replicated import ancestry
-from storage.log.replicated.install_snapshot import is_taking_over
+from storage.log.replicated.install_snapshot import is_taking_over, named_chain
 from storage.recovery.replica_recovery import ReplicaRecovery
 from storage.segment.cache import SegmentCache
 from storage.segment.format import SEGMENT_SUFFIX
 from storage.segment.layout import LogConfig, RangeIdentity
 from storage.segment.segment_file import Segment
 from txn import keys
-from txn.store.replicated_snapshots import read_newest
-
-_READ_BYTES: Final = 4 << 20
 
 Records = dict[str, Any]
 
@@ -63,66 +57,39 @@ def open_directory(path: str | Path) -> RealDisk:
 
 
 class Metadata:
-    """The metadata, loaded from its snapshot and log.
-
-    Raises:
-        OSError, CorruptRaftLog, txn.store.CorruptStore: A file cannot be read or is damaged.
-        ValueError: A batch cannot be decoded.
-    """
+    """The metadata as of the end of its log. The constructor raises OSError or CorruptLog."""
 
     def __init__(self, disk: Disk) -> None:
-        image = read_newest(disk, METADATA_DIRECTORY)
-        self.snapshot_lsn = self.last_index = image.lsn
-        self.snapshot_term = self.last_term = 0
-        self.records: Records = {key: record.value for key, record in image.records.items()}
+        self.last_index = self.last_term = 0
+        self.records: Records = {}
         self.members: Membership | None = None
-        """None if neither snapshot nor log has a membership; the founders are then the members."""
-        if image.note is not None:
-            self.snapshot_term, _, packed = image.note
-            self.last_term = self.snapshot_term
-            self.members = membership.decode(packed) if packed else None
-        self.log_goes_on = False
-        """Whether the log continues the snapshot. If not, a snapshot installation was interrupted."""
-        self.terms: list[int] = []
-        """The term of each log entry, starting at `first_index - 1`."""
-        self.torn: tuple[str, int] | None = None
-        try:
-            log = FileLog(disk, NullScheduler(), f"{METADATA_DIRECTORY}/log", readonly=True)
-        except NoRaftLog:
-            return
-        try:
-            self._take(log)
-        finally:
-            log.close()
-
-    def _take(self, log: FileLog) -> None:
-        if log.first_index > self.snapshot_lsn + 1:
-            raise CorruptRaftLog(
-                f"the log begins with entry {log.first_index}, and the snapshot ends with {self.snapshot_lsn}"
-            )
-        self.torn = log.torn
-        self.terms = [log.term_at(index) or 0 for index in range(log.first_index - 1, log.last_index + 1)]
-        self.log_goes_on = log.term_at(self.snapshot_lsn) == self.snapshot_term
-        index = self.snapshot_lsn + 1
-        while self.log_goes_on and index <= log.last_index:
-            for entry in log.entries(index, log.last_index, _READ_BYTES):
-                self._apply(entry)
-            index = entry.index + 1
-
-    def _apply(self, entry: Entry) -> None:
-        self.last_index, self.last_term = entry.index, entry.term
-        if entry.kind is Kind.MEMBERSHIP:
-            self.members = membership.decode(entry.payload)
-        elif entry.kind is Kind.NORMAL:
-            _, flat, deletes = msgpack.unpackb(entry.payload, strict_map_key=False)
-            self.records.update(zip(flat[::2], flat[1::2], strict=True))
-            for key in deletes:
-                self.records.pop(key, None)
+        """None if the log has no membership; the founders are then the members."""
+        with ExitStack() as files:
+            if segments := _metadata_segments(disk, files):
+                tail = segments[-1]
+                self.last_index = tail.numbering.last_index
+                self.last_term = tail.numbering.last_term or tail.header.numbered.previous_term
+                image, _ = replay(segments, self.last_index)
+                self.records = {key: record.value for key, record in image.records.items()}
+                self.members = membership.decode(tail.members_at_end) if tail.members_at_end else None
 
     @property
     def ranges(self) -> dict[int, RangeRecord]:
         """The range records by Raft group."""
         return ranges_in(self.records)
+
+
+def _metadata_segments(disk: Disk, files: ExitStack) -> list[Segment]:
+    """Open the segments that the next start would find. They are the copies if a snapshot is being installed."""
+    names = disk.list(METADATA_DIRECTORY)
+    if (chain := named_chain(disk, METADATA_DIRECTORY)) is not None:
+        paths = [
+            f"{METADATA_DIRECTORY}/{copy if copy in names else name}" for copy, name in chain.copies().items()
+        ]
+        return [files.enter_context(closing(Segment.open_path(disk, path, SegmentCache()))) for path in paths]
+    if not any(name.endswith(SEGMENT_SUFFIX) for name in names):
+        return []
+    return files.enter_context(scanned(disk, METADATA_DIRECTORY, METADATA_TOPIC_ID, 0, 0)).segments
 
 
 def ranges_in(records: Records) -> dict[int, RangeRecord]:

@@ -46,7 +46,6 @@ from broker.controller.node_join import BOOTSTRAP_FILE, read_state
 from broker.metadata.cluster_view import range_name
 from broker.metadata.data_directory import (
     HARD_STATES,
-    METADATA_DIRECTORY,
     REMOVED,
     STATE_LOST,
     ForeignDataDirectory,
@@ -56,7 +55,7 @@ from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from broker.replicas.raft.raft_log import FileLog
+from broker.replicas.raft.metadata_log import MetadataLog, encode_record
 from raftish.core import membership
 from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
@@ -73,6 +72,7 @@ from storage.segment.payloads import Outcomes, encode_transaction_entry
 from txn import keys
 from txn.store.core.ops import RESERVED
 from wire.errors import KafkaError
+from wire.records.encoding import Record
 
 OPS_IN_BATCH: Final = 1000
 
@@ -113,7 +113,7 @@ class Recovery:
     """The constructor reads the data directory and builds `plan`. Only `carry_out` changes files.
 
     Raises:
-        CannotRecover, OSError, Fatal, CorruptRaftLog, txn.store.MetaStoreError.
+        CannotRecover, OSError, Fatal, CorruptLog.
     """
 
     def __init__(self, disk: Disk, now_ms: int, number: int, *, replace_lost: bool = False) -> None:
@@ -370,17 +370,15 @@ class Recovery:
         return membership.encode(Membership(frozenset({self._node})))
 
     def _write_metadata(self, plan: Plan) -> None:
-        with closing(FileLog(self._disk, NullScheduler(), f"{METADATA_DIRECTORY}/log")) as log:
-            if not self._metadata.log_goes_on:
-                log.restart_at(self._metadata.snapshot_lsn, self._metadata.snapshot_term)
+        with closing(MetadataLog(self._node, self._disk, NullScheduler())) as log:
             term, index = self._terms[METADATA_GROUP], log.last_index
             entries: list[Entry] = []
-            for payload in self._batches(plan):
+            for offset, batch in enumerate(self._batches(plan), log.replica.partition(0).end_offset):
+                payload = encode_record(Record(None, batch, timestamp=self._now_ms), offset, term)
                 index += 1
                 entries.append(Entry(term, index, Kind.NORMAL, payload))
             entries.append(Entry(term, index + 1, Kind.MEMBERSHIP, self._alone))
             log.write(None, entries)
-            log.flush()
 
     # fault point: unsafe-recovery.metadata-changes
     def _batches(self, plan: Plan) -> list[bytes]:

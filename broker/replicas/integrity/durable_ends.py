@@ -11,16 +11,17 @@ because an older or missing one is still a valid lower bound. See docs/design.md
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import msgspec
 
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.metadata_group import METADATA_GROUP
 from storage.io.clock import Periodic, Scheduler
 from storage.io.disk import Disk, File
 from storage.io.small_files import read_file, replace_file, with_crc, without_crc, write_anew
+from storage.log.replicated.replica import RangeReplica
 
 log = logging.getLogger("sealog")
 
@@ -51,15 +52,15 @@ class DurableEnds:
     """Passes the recorded lengths to `manager`, and records new ones. The constructor raises OSError.
 
     Args:
-        on_pass: Called in each pass, so that the metadata log can record its own watermark.
+        metadata: The metadata log.
     """
 
     def __init__(
-        self, disk: Disk, scheduler: Scheduler, manager: ReplicaManager, on_pass: Callable[[], None]
+        self, disk: Disk, scheduler: Scheduler, manager: ReplicaManager, metadata: RangeReplica
     ) -> None:
         self._disk = disk
         self._manager = manager
-        self._on_pass = on_pass
+        self._metadata = metadata
         self._ends = read_durable_ends(disk)
         manager.recorded_durable_ends = dict(self._ends)
         self._changed = manager.changes.reader()
@@ -77,7 +78,6 @@ class DurableEnds:
             log.warning("cannot write %s: %s", PATH, error)
 
     def _pass(self) -> None:
-        self._on_pass()
         self._collect(self._changed())
         if self._is_outdated and not self._is_flushing:
             try:
@@ -89,18 +89,18 @@ class DurableEnds:
             self._disk.start_flush(file, partial(self._flushed, file))
 
     def _collect(self, groups: list[int]) -> None:
+        self._note(METADATA_GROUP, self._metadata)
         for group in groups:
             hosted = self._manager.hosted.get(group)
             if hosted is None:
                 self._is_outdated |= self._ends.pop(group, None) is not None
             elif hosted.replica is not None:
-                ends = {
-                    one.segment_id: one.durable_end
-                    for one in hosted.replica.writer.unsealed
-                    if one.durable_end
-                }
-                self._is_outdated |= ends != self._ends.get(group)
-                self._ends[group] = ends
+                self._note(group, hosted.replica)
+
+    def _note(self, group: int, replica: RangeReplica) -> None:
+        ends = {one.segment_id: one.durable_end for one in replica.writer.unsealed if one.durable_end}
+        self._is_outdated |= ends != self._ends.get(group)
+        self._ends[group] = ends
 
     def _flushed(self, file: File, error: OSError | None) -> None:
         self._is_flushing = False

@@ -30,7 +30,6 @@ from broker.peers.transfer import FetchFailed, RollRequest, RollResponse
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.raft.range_fetch import SegmentFetch
 from broker.replicas.view import RangesView
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import TaskScope, completion, sleep
@@ -47,7 +46,6 @@ POLL_MS: Final = 20
 ROLL_RETRY: Final = Retry(first_ms=1_000, max_ms=1_000, max_attempts=5)
 FIRST_BACKOFF_MS: Final = 1_000
 MAX_BACKOFF_MS: Final = 60_000
-MAX_CONCURRENT: Final = 4
 
 
 class ReplicaRepair:
@@ -74,7 +72,6 @@ class ReplicaRepair:
         self._view = view
         self._rebuilds = rebuilds
         self._transfer_leadership = transfer_leadership
-        self._rebuilding = 0
         self._tasks = TaskScope()
         self._checks = Paced(scheduler, CHECK_INTERVAL_MS, self._check)
         replica_manager.on_fault = self._checks.wake
@@ -140,12 +137,8 @@ class ReplicaRepair:
                     hosted.repair = None
                     return
                 await sleep(self._scheduler, CHECK_INTERVAL_MS)
-            self._rebuilding += 1
-            try:
-                if await self._try_to_rebuild(hosted):
-                    break
-            finally:
-                self._rebuilding -= 1
+            if await self._manager.refills.in_turn(partial(self._try_to_rebuild, hosted)):
+                break
             # The node id keeps two damaged replicas of one range from retrying at the same time for ever.
             await sleep(self._scheduler, backoff_ms * (1 + self._rpc.node_id % 7))
             backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
@@ -167,12 +160,14 @@ class ReplicaRepair:
     def _may_rebuild(self, hosted: HostedReplica) -> bool:
         """A replica that still works leaves its group only if the others keep a majority without it."""
         status = self._view.leader_status(hosted.number)
-        if status is None or hosted.record.becomes or self._rebuilding >= MAX_CONCURRENT:
+        if status is None or hosted.record.becomes:
             return False
         others = set(status.in_sync).difference([self._rpc.node_id], self._view.down_nodes())
         return len(others) > len(status.voters) // 2 and not self._manager.disk_guard.is_full
 
     async def _try_to_rebuild(self, hosted: HostedReplica) -> bool:
+        if not self._may_rebuild(hosted):
+            return False  # A peer has failed while this replica waited for its turn.
         was_serving = hosted.stage is Stage.HERE
         if self._manager.leads(hosted):
             await completion(partial(self._transfer_leadership, hosted.number))
@@ -196,34 +191,15 @@ class ReplicaRepair:
         roll = await self._rpc.call(partial(self._view.leader_of, group), RollRequest(group), ROLL_RETRY)
         staging = SnapshotStaging(self._disk, directory(group), record.id, record.first, record.last)
         try:
-            await self._copy(hosted, staging, roll.index)
+            await self._manager.refills.copy(group, staging, record.replicas, roll.index)
             # If the copy reaches into a later leader's term, assume that this leader has lost entries.
             loss_term = roll.loss_term if staging.last_term <= roll.term else staging.last_term
             await self._manager.prepare_for_copy(group, staging.last_term, loss_term)
-        except (FetchFailed, OSError):
+        except OSError:
             with contextlib.suppress(OSError):  # The next attempt or restart removes what is left.
                 staging.discard()
             raise
         await completion(staging.name)
-
-    async def _copy(self, hosted: HostedReplica, staging: SnapshotStaging, min_index: int) -> None:
-        """Try each peer in turn, because its copy may be damaged too."""
-        failure = FetchFailed("the range has no other replica")
-        for source in hosted.record.replicas:
-            if source != self._rpc.node_id:
-                try:
-                    fetch = SegmentFetch(
-                        hosted.number, staging, self._disk, self._scheduler, self._rpc, source
-                    )
-                    await fetch.fetch_log(min_index)
-                except FetchFailed as error:
-                    # Files of different nodes must not be mixed: they may be at different stages of compaction.
-                    staging.start_over()
-                    staging.discard()
-                    failure = error
-                else:
-                    return
-        raise failure
 
     # At the leader.
 

@@ -1,46 +1,40 @@
 """This node's replica of the metadata Raft group. It applies committed entries to the metadata store.
 
-    <directory>/log/                   the Raft log (`FileLog`)
-    <directory>/snapshot-0000000001    the store at some index, with [term, membership index, membership]
-
 A new leader is CATCHING_UP until it has applied the first entry of its term, so its store holds everything that earlier
 leaders committed. When it stops leading, `on_follow` is called before any writer learns the fate of an uncommitted
 batch.
-
-The log keeps all entries after the last durable snapshot, and `keep_bytes` before it for followers that are a little
-behind. A follower that is further behind fetches the snapshot.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterable
 from enum import Enum
 from functools import partial
 from typing import Final
 
 from broker.metadata.fatal import Fatal
-from broker.peers.transfer import CHUNK_BYTES, FetchFailed
-from broker.replicas.raft.metadata_fetch import SnapshotSource, fetch_snapshot
-from broker.replicas.raft.raft_log import CorruptRaftLog, FileLog, LogLimits
-from raftish.core import membership
-from raftish.core.entries import Entry, HardState, Kind
+from broker.peers.transfer import FetchFailed
+from broker.replicas.raft.metadata_log import SNAPSHOT_KEY, MetadataLog, encode_record
+from broker.replicas.raft.refill import Refills
+from raftish.core.entries import HardState
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.host.interfaces import Done
-from raftish.net.rpc import RpcEndpoint
-from raftish.tasks import Task, TaskScope, completion
+from raftish.tasks import Task, TaskScope, completion, sleep
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
+from storage.segment.format import CorruptLog
+from storage.segment.numbering import EntryLike
+from storage.segment.payloads import Roll, encode_roll
 from txn.store import Diverged, MetaStore, NotLeading, Options, StoreFailed, TryAgain
-from txn.store.frames import Image
 from txn.store.replicated import Replicated
+from wire.records.encoding import Record
 
 METADATA_GROUP: Final = 2
 """The id of the metadata Raft group. Id 1 is `PEER_MESSAGES`."""
-_APPLY_BYTES: Final = 1 << 20
 
 
 class Role(Enum):
@@ -52,7 +46,9 @@ class Role(Enum):
 class _Proposer:
     """Proposes the store's batches during one term."""
 
-    def __init__(self, group: Group, term: int) -> None:
+    def __init__(self, group: Group, scheduler: Scheduler, term: int, next_offset: int) -> None:
+        self._scheduler = scheduler
+        self._next_offset = next_offset
         self._group = group
         self._term = term
         self._barriers_started = self._barriers_completed = 0
@@ -91,7 +87,17 @@ class _Proposer:
 
         return confirm
 
-    def propose(self, payload: bytes) -> int:
+    def propose(self, payload: bytes | None, key: bytes | None = None) -> int:
+        record = Record(key, payload, timestamp=self._scheduler.now_ms())
+        index = self._propose_entry(encode_record(record, self._next_offset, self._term))
+        self._next_offset += 1
+        return index
+
+    def roll(self, segment_id: int) -> None:
+        self._propose_entry(encode_roll(Roll(segment_id, self._scheduler.now_ms())))
+
+    def _propose_entry(self, payload: bytes) -> int:
+        self.next_lsn()
         try:
             return self._group.propose([payload]).last
         except NotNow as refusal:
@@ -101,26 +107,22 @@ class _Proposer:
 
 
 class MetadataGroup:
-    """The state machine of the metadata group. The constructor blocks while it reads the snapshot and the log."""
+    """The state machine of the metadata group. The constructor blocks while it reads the log."""
 
     group: Group
 
     def __init__(
         self,
-        node_id: int,
-        disk: Disk,
+        log: MetadataLog,
         scheduler: Scheduler,
-        directory: str,
+        refills: Refills,
         *,
-        rpc: RpcEndpoint,
         on_lead: Callable[[MetaStore, int], None],
         on_follow: Callable[[], None],
         fatal: Callable[[Exception], None],
         options: Options | None = None,
-        limits: LogLimits = LogLimits(),  # noqa: B008 - frozen
-        chunk_bytes: int = CHUNK_BYTES,
     ) -> None:
-        """Load the replica from `directory`.
+        """Load the store from `log`.
 
         Args:
             on_lead: Called with a writable store and the term when this node is ready to lead.
@@ -128,40 +130,40 @@ class MetadataGroup:
             fatal: Called when the node has to stop.
 
         Raises:
-            OSError, CorruptRaftLog, CorruptStore: The files are unreadable or damaged.
+            OSError, CorruptLog: The files are unreadable or damaged.
         """
-        self._node_id = node_id
-        self._disk = disk
+        self._node_id = refills.node_id
         self._scheduler = scheduler
-        self._rpc = rpc
+        self._refills = refills
         self._tasks = TaskScope()
         self._on_lead = on_lead
         self._on_follow = on_follow
         self._fatal = fatal
-        self.replicated = Replicated.open(disk, directory, scheduler, options)
-        self.log = FileLog(disk, scheduler, f"{directory}/log", part_bytes=limits.part_bytes)
+        self._options = options or Options()
+        self.log = log
+        self.replicated = Replicated(scheduler, self._options, log.load())
+        log.on_failed = self._fail
         self._applied_term = 0
-        self._members: tuple[int, Membership] | None = None
-        self._load_snapshot_header()
-        self._check_log()
-        snapshots = self.replicated.snapshots
-        snapshots.when_log_durable = self.log.when_all_durable
-        snapshots.published = lambda lsn: self.log.trim(lsn, limits.keep_bytes)
-        snapshots.failed = self._fail
-        self._source = SnapshotSource(snapshots, scheduler, rpc, chunk_bytes=chunk_bytes, failed=self._fail)
-        self._fetches: dict[int, Task[Image]] = {}
-        """The running snapshot transfer, if any, by its source node."""
+        self._snapshot: Task[None] | None = None
         self._leading_term = 0
         self._store: MetaStore | None = None
         self._proposer: _Proposer | None = None
         self._is_closed = False
 
     def join(self, host: Host, hard_state: HardState, first: Membership) -> None:
-        """Start taking part in Raft. `first` is the initial membership, used if no snapshot has a later one."""
+        """Start taking part in Raft. `first` is the initial membership, used if the log has no later one."""
         known = self.known_members(first)
-        self._members = known[0]
         # Its heartbeats share the datagrams of the node heartbeats, and keep every node's idea of the controller fresh.
-        self.group = host.add(METADATA_GROUP, self.log, hard_state, known, self, may_quiesce=False)
+        self.group = self.log.group = host.add(
+            METADATA_GROUP,
+            self.log,
+            hard_state,
+            known,
+            self,
+            commit=self.replicated.applied_lsn,
+            may_quiesce=False,
+        )
+        self._refills.replicas[METADATA_GROUP] = self.log.replica
 
     @property
     def role(self) -> Role:
@@ -170,9 +172,9 @@ class MetadataGroup:
         return Role.CATCHING_UP if self._leading_term else Role.FOLLOWING
 
     def known_members(self, first: Membership) -> list[tuple[int, Membership]]:
-        """Return (index, membership) of the last applied configuration, or else of `first`, and of all later ones."""
-        applied = self._members or (0, first)
-        return [applied, *self.log.members_after(applied[0])]
+        """Return (index, membership) of each configuration in the log. The oldest may be `first`."""
+        self.log.founders = first
+        return list(self.log.members_in_log())
 
     @property
     def view(self) -> MetaStore:
@@ -207,43 +209,38 @@ class MetadataGroup:
         return self._proposer.begin_confirmation()
 
     def close(self) -> None:
-        """Stop taking part. Later calls from the host are ignored."""
+        """Stop taking part. Later calls from the host are ignored. The owner closes `log`."""
         if self._is_closed:
             return
         self._end_leadership(None)
         self._is_closed = True
-        self._source.close()
+        self._refills.replicas.pop(METADATA_GROUP, None)
         self._tasks.close()
         self.replicated.fail(StoreFailed("this node has stopped its metadata replica"))
 
     # Called by the Raft host.
 
     def committed_to(self, index: int) -> None:
-        # The store's snapshot may be ahead of the log.
-        first = self.replicated.applied_lsn + 1
+        if self._is_closed:
+            return
         try:
-            while first <= index and not self._is_closed:
-                for entry in self.log.entries(first, index, _APPLY_BYTES):
-                    self._apply(entry)
-                    first += 1
+            for entry, batch in self.log.take_committed(index):
+                self._apply(entry, batch)
         except Diverged as error:
             self._fail(error)
-        if not self._is_closed:
-            if self.replicated.snapshots.is_due:
-                self.snapshot()
-            self._lead_if_caught_up()
+        self._lead_if_caught_up()
+        if self.role is Role.LEADING and self.log.is_roll_due(self._options.snapshot_log_bytes):
+            self.snapshot()
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: EntryLike, batch: bytes | None) -> None:
         own = self.role is Role.LEADING and entry.term == self._leading_term
         if not own and self.role is Role.LEADING:
             # A new leader's entries can be applied before `led_by` reports that leader.
             self._end_leadership(None)
-        if entry.kind is Kind.NORMAL:
-            self.replicated.committed(entry.index, entry.payload, own=own)
+        if batch is not None:
+            self.replicated.committed(entry.index, batch, own=own)
         else:
             self.replicated.passed(entry.index, own=own)
-            if entry.kind is Kind.MEMBERSHIP:
-                self._members = (entry.index, membership.decode(entry.payload))
         self._applied_term = entry.term
 
     def led_by(self, leader: int | None, term: int) -> None:
@@ -252,9 +249,6 @@ class MetadataGroup:
         if self.group.failure is not None:
             self._fail(Fatal(f"the metadata log has failed on this node: {self.group.failure}"))
             return
-        for source, fetch in list(self._fetches.items()):
-            if source != leader:
-                fetch.cancel(FetchFailed(f"node {source} is no longer the leader"))
         if leader != self._node_id:
             self._end_leadership(leader)
             return
@@ -264,21 +258,18 @@ class MetadataGroup:
         self._lead_if_caught_up()
 
     def restore(self, request: SnapshotRequest, done: Done) -> None:
-        """Install the leader's snapshot, and restart the log at `request.index`.
-
-        The snapshot may be newer than that index. The entries in between are skipped when they are committed.
-        """
         self._tasks.spawn(self._install_snapshot(request, done))
 
-    def members_in_log(self) -> None:
-        """The restored log is empty, so the configuration of the request applies."""
+    def members_in_log(self) -> Iterable[tuple[int, Membership]]:
+        return self.log.members_in_log()
 
     # Leading.
 
     # fault point: metadata.lead-if-caught-up
     def _lead_if_caught_up(self) -> None:
         if self.role is Role.CATCHING_UP and self._applied_term == self._leading_term:
-            self._proposer = _Proposer(self.group, self._leading_term)
+            end_offset = self.log.replica.partition(0).end_offset
+            self._proposer = _Proposer(self.group, self._scheduler, self._leading_term, end_offset)
             self._store = self.replicated.lead(self._proposer)
             self._scheduler.call_soon(self._begin, self._store, self._leading_term)
 
@@ -290,6 +281,8 @@ class MetadataGroup:
         began = self.role is Role.LEADING
         self._leading_term = 0
         self._store = self._proposer = None
+        if self._snapshot is not None:
+            self._snapshot.cancel()
         # This rolls back uncommitted batches. Their writers are told in a later event-loop iteration.
         self.replicated.follow(leader)
         if began:
@@ -298,54 +291,35 @@ class MetadataGroup:
     # Snapshots.
 
     def snapshot(self) -> None:
-        """Start a snapshot, unless one is being written."""
-        index, members = self._members or (0, None)
-        packed = membership.encode(members) if members is not None else b""
-        self.replicated.snapshot([self._applied_term, index, packed])
+        """Start a new segment and write a snapshot into it, unless one is being written. Only a leader may."""
+        assert self._proposer is not None
+        if self._snapshot is None or self._snapshot.is_done:
+            self._snapshot = self._tasks.spawn(self._write_snapshot(self._proposer))
 
-    def _load_snapshot_header(self) -> None:
-        """Take the term and the membership from the snapshot that the store was loaded from."""
-        if self.replicated.note is not None:
-            self._applied_term, index, packed = self.replicated.note
-            self._members = (index, membership.decode(packed))
-
-    def _check_log(self) -> None:
-        """Raise `CorruptRaftLog` if there is a gap between the snapshot and the log.
-
-        A log that ends before the snapshot, or diverges after it, needs no repair: Raft fixes it like any other, and
-        entries that the snapshot covers are skipped.
-        """
-        lsn = self.replicated.applied_lsn
-        if self.log.first_index > lsn + 1:
-            raise CorruptRaftLog(
-                f"the log begins with entry {self.log.first_index}, and the snapshot ends with {lsn}"
-            )
+    async def _write_snapshot(self, proposer: _Proposer) -> None:
+        # A snapshot that Raft refuses stays incomplete. The log is then trimmed one segment later.
+        with contextlib.suppress(StoreFailed):
+            await sleep(self._scheduler, self._options.snapshot_pause_ms)
+            proposer.roll(self.log.next_segment_id())
+            for part in self.replicated.snapshot_parts():
+                proposer.propose(part, SNAPSHOT_KEY)
+                await sleep(self._scheduler, self._options.snapshot_pause_ms)
+            end = proposer.propose(None, SNAPSHOT_KEY)
+            await completion(partial(self.view.when_durable, end))
 
     async def _install_snapshot(self, request: SnapshotRequest, done: Done) -> None:
         try:
-            image = await self._fetch_snapshot(request)
-            await completion(partial(self.replicated.snapshots.take_fetched, image))
-            await completion(self.log.when_all_durable)
-            if image.lsn > self.replicated.applied_lsn:
-                self.replicated.restore(image)
-                self._load_snapshot_header()
-            self.log.restart_at(request.index, request.index_term)
+            # It takes no turn, because the whole node would wait for the copies of large ranges.
+            await self._refills.install_snapshot(METADATA_GROUP, self.log.deleter, request)
+            self.log.reopen()
+            self.replicated.restore(self.log.load())
         except FetchFailed as error:
-            self._scheduler.call_soon(done, error)
-        except Exception as error:  # noqa: BLE001 - a half-installed snapshot must stop the node
+            done(error)
+        except (OSError, CorruptLog) as error:
             self._fail(error)
         else:
+            self._refills.replicas[METADATA_GROUP] = self.log.replica
             done(None)
-
-    async def _fetch_snapshot(self, request: SnapshotRequest) -> Image:
-        fetch = fetch_snapshot(
-            self.replicated.snapshots, self._disk, self._rpc, request.source, request.index
-        )
-        task = self._fetches[request.source] = Task(fetch)
-        try:
-            return await task
-        finally:
-            del self._fetches[request.source]
 
     def _fail(self, error: Exception) -> None:
         self.close()

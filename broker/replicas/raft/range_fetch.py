@@ -1,7 +1,6 @@
 """Copies the sealed segments of a range from another node.
 
-This is the snapshot transfer of a range's Raft group. A follower needs it when its log ends before the leader's begins,
-and a new child of a split or merge needs it when its parents are not on this node. Any replica can be the source,
+`broker.replicas.raft.refill` decides when, and from which node. Any replica can be the source,
 because sealed segments hold only committed entries. See docs/internals/peer-protocol.md, "Segment transfer".
 """
 
@@ -115,11 +114,7 @@ class SegmentSource:
 
 
 class SegmentFetch:
-    """Copies segments of Raft group `group` from node `source` into `staging`. Each copy is flushed and verified.
-
-    Both coroutines raise `FetchFailed` if the source is silent or has nothing usable, or if the local disk is full.
-    They raise OSError for any other failure of the local disk.
-    """
+    """Copies segments of Raft group `group` from node `source` into `staging`. Each copy is flushed and verified."""
 
     def __init__(
         self, group: int, staging: Staging, disk: Disk, scheduler: Scheduler, rpc: RpcEndpoint, source: int
@@ -131,20 +126,19 @@ class SegmentFetch:
         self._rpc = rpc
         self._source = source
 
-    async def fetch_log(self, min_index: int) -> None:
-        """Copy all sealed segments, including inherited ones. They must reach Raft index `min_index`."""
-        await self._fetch(ListSegmentsRequest(self._group))
-        if not self._staging.chain:
-            raise FetchFailed(f"node {self._source} has no sealed segments")
+    async def run(self, min_index: int) -> None:
+        """Copy all sealed segments that the staging takes. They must reach Raft index `min_index`.
+
+        Raises:
+            FetchFailed: The source is silent or has nothing usable, or the local disk is full.
+            OSError: The local disk failed in another way.
+        """
+        await self._fetch(ListSegmentsRequest(self._group, self._staging.ancestors_only))
         if self._staging.last_index < min_index:
             raise FetchFailed(
                 f"the segments of node {self._source} end at index {self._staging.last_index}, "
                 f"but index {min_index} is needed"
             )
-
-    async def fetch_ancestors(self) -> None:
-        """Copy the segments that the range inherited from its parents. Retention may have left none."""
-        await self._fetch(ListSegmentsRequest(self._group, ancestors_only=True))
 
     async def _fetch(self, request: ListSegmentsRequest) -> None:
         try:

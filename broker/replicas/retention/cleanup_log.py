@@ -54,10 +54,10 @@ class ReplicaLog(CleanupLog):
     @property
     def may_rewrite(self) -> bool:
         """Whether a cleanup job may start now."""
-        restores, number = self._replica_manager.restores, self.hosted.number
+        source, number = self._replica_manager.refills.source, self.hosted.number
         # The successors of a split or merge are about to link to the files, or another node is copying them.
-        is_shared = bool(self.hosted.record.becomes) or self.replica.is_retired or restores.is_served(number)
-        return self.deleter.is_idle and not is_shared and not restores.is_replacing(number)
+        is_shared = bool(self.hosted.record.becomes) or self.replica.is_retired or source.is_serving(number)
+        return self.deleter.is_idle and not is_shared and self.hosted.snapshot_install is None
 
     def policy(self) -> CleanupPolicy:
         return self.owner.rules.cleanup

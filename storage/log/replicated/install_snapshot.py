@@ -12,7 +12,7 @@ keep a record whose tombstone is gone.
 A crash leaves either the old files or, once `take_over` has finished, the new chain. Only copies that are durable
 and verified entry by entry are listed. Their contents are committed, because a segment is sealed only then. The
 child is created from the last segment's roll entry, so it is identical on all replicas. See docs/raft.md,
-"Snapshots of ranges".
+"Refilling a replica".
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ from storage.log.replicated.staging import SegmentFile, Staging, check_content
 from storage.segment.cache import SegmentCache
 from storage.segment.format import (
     ANCESTORS_NAME,
-    SEGMENT_SUFFIX,
     TAKING_OVER_NAME,
     TEMPORARY_SUFFIX,
     CorruptLog,
@@ -64,13 +63,6 @@ class SnapshotStaging(Staging):
     def start_over(self) -> None:
         super().start_over()
         self.last_term = 0
-
-    def discard(self) -> None:
-        """Remove all temporary segment files, including those of earlier attempts."""
-        for name in self._disk.list(self._directory):
-            parsed = parse_name(name)
-            if parsed is not None and parsed.suffix == SEGMENT_SUFFIX + TEMPORARY_SUFFIX:
-                self._disk.remove(f"{self._directory}/{name}")
 
     def _check_own(self, segment: Segment, file: SegmentFile) -> Iterator[None]:
         header, numbering = segment.header, segment.numbering

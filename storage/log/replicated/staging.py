@@ -10,7 +10,7 @@ from typing import Final
 from storage.io.disk import Disk, File
 from storage.log.replicated.ancestry import NONE, Ancestry, Span, begin, keep_partitions
 from storage.segment.cache import SegmentCache
-from storage.segment.format import ANCESTORS_NAME, CorruptLog, segment_name
+from storage.segment.format import ANCESTORS_NAME, SEGMENT_SUFFIX, CorruptLog, parse_name, segment_name
 from storage.segment.scan import ScannedEntry, scan_sealed
 from storage.segment.segment_file import Segment
 
@@ -26,6 +26,8 @@ class Staging:
 
     suffix = ""
     """What follows the final name of a copy."""
+    ancestors_only = False
+    """Whether it takes only the segments that the range inherited from its parents."""
     last_index = 0
     """The Raft index of the last verified entry, or 0 if there is none."""
 
@@ -56,6 +58,14 @@ class Staging:
         self.chain.clear()
         self.last_index = 0
 
+    def discard(self) -> None:
+        """Remove all copies, including incomplete ones and those of earlier attempts."""
+        self.start_over()
+        for name in self._disk.list(self._directory):
+            parsed = parse_name(name)
+            if parsed is not None and parsed.suffix == SEGMENT_SUFFIX + self.suffix:
+                self._disk.remove(f"{self._directory}/{name}")
+
     def check(self, file: SegmentFile) -> Iterator[None]:
         """Verify a received file, one piece per iteration, and append it to `chain`."""
         with closing(Segment.open_path(self._disk, self.path(file), SegmentCache())) as segment:
@@ -75,6 +85,8 @@ class Staging:
 
 class AncestorStaging(Staging):
     """Receives the ancestors of a new range, under their final names in its emptied directory."""
+
+    ancestors_only = True
 
     def __init__(self, disk: Disk, directory: str, topic_id: uuid.UUID) -> None:
         super().__init__(disk, directory, topic_id)

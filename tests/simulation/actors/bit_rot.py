@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY
+from broker.metadata.data_directory import HARD_STATES
 from broker.replicas.raft.damaged_files import DAMAGED
 from broker.replicas.raft.hard_states import _SECTOR, SECTOR_BYTES
-from broker.replicas.raft.raft_log import MARK
 from storage.segment.format import ENTRY, ENTRY_HEADER_BYTES, GUARDED_BYTES, HEADER_BLOCK_BYTES
 from storage.segment.segment_file import Segment
 from tests.simulation.actors.operators import POLL_MS, Operator
@@ -67,7 +66,7 @@ class BitRot(Operator):
         self.world.count(f"fault: damaged {kind}")
 
         timers = []
-        if not is_segment or self.random.random() < 0.5:
+        if not path.startswith("ranges/") or self.random.random() < 0.5:
             how = self.random.choice(("kill", "power"))
             timers.append(self.process.call_later(self.random.choice(RESTART_MS), machine.die, how))
         topic = None
@@ -162,16 +161,11 @@ def _watermark(disk: SimDisk, segment: Segment) -> int:
 
 
 def _metadata_log(machine: ClusterMachine) -> list[Region]:
-    """Return the committed entries below the log's watermark, after writing that back as the kernel would."""
-    metadata, disk = machine.member.metadata, machine.disk
-    mark = disk._inode(f"{METADATA_DIRECTORY}/log/{MARK}")
-    mark.settle(len(mark.pending))
-    _write_back_directories(disk._folder(METADATA_DIRECTORY))
-    index = min(int.from_bytes(mark.durable.read(0, 8), "big"), metadata.replicated.applied_lsn)
+    """Return the entries that a start reads. The scrubber does not visit the metadata."""
     return [
-        Region(part.path, 0, part.end_of(min(index, part.last)))
-        for part in metadata.log._parts
-        if part.first <= min(index, part.last)
+        Region(segment.path, 0, end)
+        for segment in machine.member.metadata.log.replica.segments
+        if (end := segment.end if segment.state == "SEALED" else _watermark(machine.disk, segment))
     ]
 
 

@@ -14,12 +14,12 @@ from broker.replicas.raft.damaged_files import DAMAGED
 from broker.replicas.raft.generations import INTERVAL_MS
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendResponse, PreVoteResponse, VoteRequest, VoteResponse
+from storage.segment.format import HEADER_BLOCK_BYTES
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, values_in, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import peer_message
-from txn.store.frames import HEADER_BYTES
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -288,7 +288,7 @@ def test_a_backup_that_has_run_as_a_single_broker_is_not_let_into_the_grown_clus
 def test_a_backup_from_when_a_range_had_one_replica_does_not_elect_itself(age_ms: int) -> None:
     cluster, writer = cluster_with_records(factor=1)
     (node,), group = roles(cluster), group_of(cluster)
-    cluster.members[node].metadata.snapshot()  # so that the restored node opens the replica at once
+    cluster.controller().metadata.snapshot()  # so that the restored node opens the replica at once
     generations = cluster.members[node].membership.generations
     generation = generations.report().current
     cluster.run_until(lambda: generations.report().current > generation)
@@ -414,17 +414,17 @@ def test_the_loss_of_the_only_replica_is_reported_and_no_empty_log_is_served(los
     cluster.run_until(lambda: not problems(cluster, node))
 
 
-@pytest.mark.parametrize("damaged", ["log", "snapshot"])
+@pytest.mark.parametrize("damaged", ["header", "entry"])
 def test_damaged_metadata_is_rebuilt_and_the_ranges_are_kept(damaged: str) -> None:
     cluster, writer = cluster_with_records()
     node, group = cluster.controller().node_id, group_of(cluster)
-    cluster.members[node].metadata.snapshot()
+    cluster.controller().metadata.snapshot()
     cluster.advance(200)
     cluster.cut_power(node)
-    if damaged == "log":
-        flip(cluster, node, f"{METADATA_DIRECTORY}/log", ".raft", 3)
+    if damaged == "header":
+        flip(cluster, node, METADATA_DIRECTORY, "01.seg", 3)
     else:
-        flip(cluster, node, METADATA_DIRECTORY, "0001", HEADER_BYTES + 60)
+        flip(cluster, node, METADATA_DIRECTORY, "01.seg", HEADER_BLOCK_BYTES + 60)
     cluster.start(node)
     assert set(cluster.members[node].rebuilds.groups) == {METADATA_GROUP}
     assert cluster.disks[node].list(DAMAGED)

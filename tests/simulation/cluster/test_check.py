@@ -94,12 +94,7 @@ def test_each_kind_of_damage_is_reported():
     cluster.cut_power(0)
     disk = cluster.disks[0].crash(1, keep="all")
     group = min(topic_ranges(cluster.members[1]))
-    log = next(name for name in disk.list(f"{METADATA_DIRECTORY}/log") if name.endswith(".raft"))
     for harm, said in (
-        (
-            lambda one: one.overwrite(f"{METADATA_DIRECTORY}/log/{log}", 60, b"\xff" * 8),
-            "are damaged or gone",
-        ),
         (lambda one: one.overwrite(HARD_STATES, SLOT_BYTES + 4, b"\xff"), "damaged at byte"),
         (lambda one: delete_files(one, directory(group)), "are gone"),
         (lambda one: _promise(one, METADATA_GROUP), "the metadata group has term"),
@@ -123,14 +118,16 @@ def _promise(disk, group):
     places.close()
 
 
-def test_damaged_snapshot_is_reported():
-    cluster = SimRanges(2, snapshot_log_bytes=2000)
-    for number in range(12):
+@pytest.mark.parametrize("position", [0, -1], ids=["sealed", "active"])
+def test_damaged_metadata_is_reported(position):
+    cluster = SimRanges(2)
+    cluster.controller().metadata.snapshot()
+    for number in range(4):
         cluster.create_topic(f"t{number}", 2)
     cluster.cut_power(0)
     disk = cluster.disks[0].crash(2)
     assert not damage(disk)
-    path = f"{METADATA_DIRECTORY}/snapshot-0000000001"
+    path = f"{METADATA_DIRECTORY}/{disk.list(METADATA_DIRECTORY)[position]}"
     disk.overwrite(path, 4200, b"\xff\xfe\xfd")
-    assert len(damage(disk)) == 1
-    assert "snapshot-0000000001" in damage(disk)[0]
+    assert damage(disk)
+    assert all(path in finding for finding in damage(disk))

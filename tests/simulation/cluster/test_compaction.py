@@ -193,7 +193,7 @@ def test_segments_are_not_compacted_while_a_peer_fetches_them():
     for _ in range(6):
         cluster.members[other].rpc.call(leader, ListSegmentsRequest(group))
         cluster.advance(700)
-    assert member.replica_manager.restores.is_served(group)
+    assert member.replica_manager.refills.source.is_serving(group)
     assert rewritten(cluster, leader) == before
     cluster.advance(13_000)
     assert rewritten(cluster, leader) > before

@@ -166,7 +166,7 @@ def test_restart_from_an_old_snapshot_does_not_recreate_a_deleted_range():
     """The replica would have no log and no hard state, so several such nodes could elect a second leader in a term."""
     scene = Scene()
     cluster = scene.cluster
-    cluster.members[scene.third].metadata.snapshot()
+    cluster.controller().metadata.snapshot()
     cluster.advance(200)
     cluster.ask(scene.controller, ApiKey.DELETE_TOPICS, 4, topic_names=("t",), timeout=1000)
     cluster.run_until(lambda: not topic_replicas(cluster.members[scene.third]))

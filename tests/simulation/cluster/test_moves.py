@@ -6,12 +6,10 @@ SEALOG_MOVES_SEEDS sets the number of random-fault seeds.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from unittest import mock
 
 import pytest
 
-from broker.app import consensus
 from broker.controller import replica_moves
 from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
@@ -20,7 +18,6 @@ from broker.metadata.node_registry import NodeState, is_removed
 from broker.metadata.placement import AddReplica, RemoveReplica
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
-from broker.replicas.raft.raft_log import LogLimits
 from raftish.core.config import Config
 from raftish.core.entries import HardState
 from raftish.core.membership import Change, Membership, Step
@@ -139,9 +136,8 @@ def test_added_node_that_was_removed_while_down_shuts_down_when_it_returns():
     assert cluster.removed == {3}
 
 
-def test_late_joining_node_receives_the_metadata_as_a_snapshot(monkeypatch):
-    monkeypatch.setattr(consensus, "LogLimits", partial(LogLimits, part_bytes=1024, keep_bytes=0))
-    cluster = SimRanges(5, snapshot_log_bytes=2000)
+def test_late_joining_node_receives_the_metadata_as_a_snapshot():
+    cluster = SimRanges(5, snapshot_log_bytes=1000)
     for number in range(12):
         cluster.create_topic(f"t{number}", 2)
     cluster.run_until(lambda: all(one.metadata.log.first_index > 10 for one in cluster.members.values()))

@@ -130,7 +130,7 @@ def with_the_others_back(others):
     operator.finish()
     # A node that joined later sends heartbeats, and so can learn of its removal, only once it has applied metadata.
     # Without a snapshot that needs a leader of the old group, which may never be elected.
-    cluster.members[3].metadata.snapshot()
+    cluster.controller().metadata.snapshot()
     later = written(cluster, "t", 3)
     cluster.names = (0, 1, 2, 3)
     lose_all_but(cluster, 0)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import pytest
 
 from broker.metadata.records import directory
-from broker.replicas import snapshot_installs
 from broker.replicas.hosted import Stage
+from broker.replicas.raft import refill
 from broker.replicas.retention.log_starts import record
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_ranges, topic_replicas
 from tests.support.campaigns import campaign_size
@@ -205,7 +205,7 @@ def test_node_behind_the_log_start_fetches_segments():
     mine = cluster.members[away].replica_manager.hosted[group]
     assert mine.replica.first_index > 1
     assert cluster.members[away].topics.get("t").partitions[0].log is mine.replica
-    assert not cluster.members[away].replica_manager.restores._running
+    assert not cluster.members[away].replica_manager.refills.running
     # The restored replica can become leader.
     write(writer, 3)
     while cluster.leader("t", 0)[0] != away:
@@ -222,7 +222,7 @@ def test_node_behind_the_log_start_fetches_segments():
 
 
 def test_concurrent_snapshot_installs_are_limited(monkeypatch):
-    monkeypatch.setattr(snapshot_installs, "MAX_CONCURRENT", 1)
+    monkeypatch.setattr(refill, "MAX_CONCURRENT", 1)
     cluster = SimRanges(5, **SMALL)
     assert cluster.create_topic("t", 3).error_code is ErrorCode.none
     writers = [Writer(cluster, "t", partition) for partition in range(3)]
@@ -242,9 +242,9 @@ def test_concurrent_snapshot_installs_are_limited(monkeypatch):
     most = []
 
     def count():
-        most.append(
-            (len(member.replica_manager.restores._running), len(member.replica_manager.restores._waiting))
-        )
+        manager = member.replica_manager
+        wanted = sum(one.snapshot_install is not None for one in manager.hosted.values())
+        most.append((manager.refills.running, wanted - manager.refills.running))
         return False
 
     with pytest.raises(AssertionError):

@@ -15,7 +15,6 @@ from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
 from broker.net.session import Session
-from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.cleanup.compaction_rewrite import rewrite
 from storage.segment.format import CorruptLog
 from tests.simulation.engine.loop import Loop, Process
@@ -25,7 +24,7 @@ from tests.support.sim.node import single_broker
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
 
-REFUSALS = (CorruptLog, CorruptRaftLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
+REFUSALS = (CorruptLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
 
 
 class Refused(Exception):

@@ -1,4 +1,4 @@
-"""Fuzz targets for a cluster: messages between nodes, Raft log files and hard-state files."""
+"""Fuzz targets for a cluster: messages between nodes, and hard-state files."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from functools import cache
 
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.hard_states import SECTOR_BYTES, HardStateTable
-from broker.replicas.raft.raft_log import SUFFIX, CorruptRaftLog, FileLog
 from raftish.core import membership
 from raftish.core.entries import Entry, HardState, Kind
 from raftish.core.membership import Membership
@@ -181,68 +180,6 @@ def _names(error: Exception, file: str) -> None:
         raise AssertionError("the error does not name the file") from error
 
 
-LOG = "log"
-
-
-def _open_log(disk: SimDisk) -> FileLog:
-    return FileLog(disk, SimScheduler(), LOG, part_bytes=1500, step_bytes=2000)
-
-
-@cache
-def _log_files(seed: int) -> tuple[dict[str, bytes], list[Entry]]:
-    """Return a log of several files, and its entries."""
-    chance = random.Random(seed)
-    disk = SimDisk()
-    log = _open_log(disk)
-    entries: list[Entry] = []
-    for index in range(1, 40):
-        kind = Kind.MEMBERSHIP if index % 11 == 0 else Kind.NORMAL
-        payload = (
-            membership.encode(MEMBERS) if kind is Kind.MEMBERSHIP else chance.randbytes(chance.randrange(200))
-        )
-        entries.append(Entry(1 + index // 10, index, kind, payload))
-        log.write(None, [entries[-1]])
-    log.flush()
-    return {name: disk.content(f"{LOG}/{name}") for name in disk.list(LOG) if name.endswith(SUFFIX)}, entries
-
-
-def _damage_log(chance: random.Random) -> None:
-    """Check that a damaged log is rejected, or is truncated only within its last file."""
-    files, entries = _log_files(chance.randrange(3))
-    names = sorted(files)
-    name = chance.choice([*names, names[-1]])
-    others = [data[:2000].rstrip(b"\0") for data in files.values()]
-    used = files[name].rstrip(b"\0")
-    damaged = mutated(used, chance, others)
-    if len(damaged) == len(used) or chance.random() < 0.5:
-        damaged += files[name][len(used) :]
-    disk = SimDisk()
-    disk.make_dir(LOG)
-    for one, data in files.items():
-        disk.replace(f"{LOG}/{one}", damaged if one == name else data)
-    try:
-        log = _open_log(disk)
-        found = _all_entries(log)
-    except CorruptRaftLog as error:
-        _names(error, LOG)
-        return
-    assert found == entries[: len(found)], "entries that were never written"
-    assert len(found) >= int(names[-1].partition(".")[0]) - 1, "only the last file may have lost something"
-    # Truncated entries do not return, and the log accepts new ones.
-    log.write(None, [Entry(9, len(found) + 1, Kind.NORMAL, b"next")])
-    log.flush()
-    log.close()
-    again = _all_entries(_open_log(disk))
-    assert again == [*found, Entry(9, len(found) + 1, Kind.NORMAL, b"next")]
-
-
-def _all_entries(log: FileLog) -> list[Entry]:
-    found: list[Entry] = []
-    while len(found) < log.last_index:
-        found += log.entries(len(found) + 1, log.last_index, 4096)
-    return found
-
-
 STATES = "raft/hard-states"
 GROUPS = (2, 16, 17)
 STATE_BYTES = 44
@@ -294,6 +231,5 @@ TARGETS: tuple[Target, ...] = (
     Target("raft-messages", _streams, _check_stream),
     Target("raft-datagrams", _datagrams, _check_datagram),
     Target("raft-handshake", _handshake, _check_handshake),
-    Seeded("raft-log", _damage_log),
     Seeded("raft-hard-state", _damage_state),
 )

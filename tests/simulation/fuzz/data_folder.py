@@ -18,7 +18,6 @@ from typing import Any
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
-from broker.replicas.raft.raft_log import CorruptRaftLog
 from storage.segment.format import CorruptLog
 from tests.support.sim.admin import delete_records
 from tests.support.sim.bucket import SimBucket
@@ -41,7 +40,7 @@ SETTINGS: dict[str, Any] = {
     "retention_check_interval_ms": 3_600_000,
 }
 
-REFUSALS = (ForeignDataDirectory, CorruptLog, CorruptRaftLog, MetaStoreError, Fatal, KafkaError, OSError)
+REFUSALS = (ForeignDataDirectory, CorruptLog, MetaStoreError, Fatal, KafkaError, OSError)
 """The exceptions that `sealog serve` turns into a message and an exit code."""
 
 Files = dict[str, bytes]
@@ -200,7 +199,7 @@ def build_images() -> list[Image]:
         _image("checkpointed", checkpointed, settings=large),
     ]
     assert any(path.endswith(".ckpt") for path in images[-1].files)
-    assert any("/snapshot-" in path for path in images[0].files)
+    assert sum(path.startswith("raft/metadata/") for path in images[0].files) > 1, "it has no snapshot"
     assert any(path.endswith(".1.seg") for path in images[0].files), "nothing was compacted"
     return images
 

@@ -19,9 +19,6 @@ from tests.simulation.fuzz.target import Seeded, Target
 from tests.support.produce_checks import check_produce_decoder
 from tests.support.record_checks import check_validation, check_walkers_agree
 from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
-from txn.store import CorruptStore, UnknownFormat
-from txn.store.replicated import Replicated
 from wire import codec
 from wire.admin import private_api
 from wire.apis import APIS, ApiKey
@@ -215,18 +212,6 @@ def _check_segment(data: bytes) -> None:
             pass
 
 
-def _check_store(data: bytes) -> None:
-    """Load the data as a snapshot of the metadata store. It must load, or be rejected by name."""
-    disk = SimDisk()
-    disk.make_dir("m")
-    disk.replace("m/snapshot-0000000001", data)
-    try:
-        Replicated.open(disk, "m", SimScheduler())
-    except (CorruptStore, UnknownFormat) as error:
-        if "m/" not in str(error):
-            raise AssertionError("the error does not name the file") from error
-
-
 # -- the whole broker
 
 
@@ -256,7 +241,6 @@ TARGETS: dict[str, Target] = {
         Target("validation", _batches, _check_validated_batch),
         Target("walker", _record_sections, check_walkers_agree),
         Target("segment", lambda: _files("ranges/", ".seg"), _check_segment),
-        Target("metadata", lambda: _files("raft/metadata/snapshot-"), _check_store),
         Seeded("sessions", sessions.run),
         Seeded("folder", _damage_folder),
         *cluster_targets.TARGETS,

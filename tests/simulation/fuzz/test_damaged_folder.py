@@ -70,9 +70,9 @@ def test_the_last_record_flushed_long_ago_is_never_cut_away(images: dict[str, Im
 
 @pytest.mark.parametrize("name", ["clean", "killed", "power cut", "checkpointed"])
 def test_a_metadata_log_that_was_cut_short_is_refused(images: dict[str, Image], name: str) -> None:
-    """The truncation also removes the frames that recorded how far the log was durable."""
+    """The truncation also removes the entries that recorded how far the log was durable."""
     image = images[name]
-    path = max(path for path in image.files if path.endswith(".raft"))
+    path = max(path for path in image.files if path.startswith("raft/metadata/"))
     for size in range(0, used(image.files[path]) - 1, 97):
         with pytest.raises(REFUSALS):
             FolderNode(image.files | {path: image.files[path][:size]}, boot=image.boot, **image.settings)
@@ -86,7 +86,7 @@ def test_topics_are_not_removed_because_the_metadata_store_is_gone(images: dict[
             FolderNode(files)
 
 
-@pytest.mark.parametrize("name", ["raft/durable-ends", "raft/metadata/log/durable"])
+@pytest.mark.parametrize("name", ["raft/durable-ends"])
 def test_a_damaged_or_missing_durable_watermark_is_ignored(images: dict[str, Image], name: str) -> None:
     image = images["clean"]
     note = image.files[name]

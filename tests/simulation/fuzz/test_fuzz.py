@@ -21,7 +21,6 @@ SEEDS = {
     "validation": 3_000,
     "walker": 10_000,
     "segment": 600,
-    "metadata": 1_500,
     "sessions": 60,
     "folder": 0,  # test_damaged_folder.py
     "raft-messages": 3_000,
@@ -29,7 +28,6 @@ SEEDS = {
     "raft-handshake": 1_500,
     "raft-changes": 4_000,
     "raft-checkpoint": 1_500,
-    "raft-log": 500,
     "raft-hard-state": 4_000,
 }
 """The seeds of a soak run. The default run takes a third of them."""

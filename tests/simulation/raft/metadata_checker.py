@@ -6,7 +6,7 @@ on a naive model.
 
 from __future__ import annotations
 
-from raftish.core.entries import Kind
+from broker.replicas.raft.metadata_log import record_of
 from txn.store import ABSENT, ANY, WITHIN_BATCH, Delete, Put, Snapshot
 
 
@@ -125,7 +125,7 @@ class Checker:
             return
         require(entry.index == len(self.entries), "node", node, "skips to", entry.index)
         self.entries.append(entry)
-        if entry.kind is not Kind.NORMAL:
+        if (record := record_of(entry)) is None or record.key is not None:
             self.naive.skip()
             return
         batch = self.batches.get((entry.term, entry.index))

@@ -10,8 +10,7 @@ from txn.store import Entry, Replicated, Snapshot
 from txn.store.core.state import State
 from txn.store.core.watches import Watches
 from txn.store.leading import LeaderJournal
-from txn.store.replicated_snapshots import ReplicatedSnapshots
-from txn.store.snapshot_file import SnapshotFile
+from txn.store.replicated import Image
 
 
 def keeps_uncommitted_batches():
@@ -44,19 +43,20 @@ def counts_batches_in_place_of_entries():
     return patch.object(State, "plan_given", lambda self, lsn, *given: plan_given(self, self.lsn + 1, *given))
 
 
-def snapshot_without_the_applied_index():
-    """A snapshot records an LSN that is one too low."""
-    init = SnapshotFile.__init__
+def snapshot_loses_the_versions():
+    add = Image.add_snapshot_part
 
-    def mutant(self, *args, lsn, **kwargs):
-        init(self, *args, lsn=max(0, lsn - 1), **kwargs)
+    def mutant(self, part):
+        add(self, part)
+        self.records = {key: record._replace(version=self.lsn) for key, record in self.records.items()}
 
-    return patch.object(SnapshotFile, "__init__", mutant)
+    return patch.object(Image, "add_snapshot_part", mutant)
 
 
-def snapshot_includes_uncommitted_batches():
-    copy_without = State.copy_without
-    return patch.object(State, "copy_without", lambda self, batches: copy_without(self, ()))
+def snapshot_parts_are_stale():
+    """All parts are encoded when the snapshot begins, so a replay undoes the batches between them."""
+    parts = Replicated.snapshot_parts
+    return patch.object(Replicated, "snapshot_parts", lambda self: list(parts(self)))
 
 
 def watches_lost_at_a_restore():
@@ -98,14 +98,13 @@ def confirms_reads_by_itself():
     )
 
 
-def drops_the_log_before_the_snapshot_is_durable():
-    begin = ReplicatedSnapshots.begin
+def drops_the_log_without_a_sealed_snapshot():
+    def mutant(self):
+        partition = self.replica.partition(0)
+        partition.advance_log_start(partition.high_watermark)
+        self.deleter.drop()
 
-    def mutant(self, lsn, *rest):
-        begin(self, lsn, *rest)
-        self.published(lsn)
-
-    return patch.object(ReplicatedSnapshots, "begin", mutant)
+    return patch.object(*fault_point("metadata.trim"), mutant)
 
 
 MUTANTS = (
@@ -113,12 +112,12 @@ MUTANTS = (
     rolls_back_oldest_first,
     applies_before_the_commit,
     counts_batches_in_place_of_entries,
-    snapshot_without_the_applied_index,
-    snapshot_includes_uncommitted_batches,
+    snapshot_loses_the_versions,
+    snapshot_parts_are_stale,
     watches_lost_at_a_restore,
     watches_start_from_uncommitted_state,
     leads_before_it_has_caught_up,
     reports_proposals_as_durable,
     confirms_reads_by_itself,
-    drops_the_log_before_the_snapshot_is_durable,
+    drops_the_log_without_a_sealed_snapshot,
 )

@@ -8,7 +8,8 @@ import random
 from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.raft_log import LogLimits
+from broker.replicas.raft.metadata_log import MetadataLog, replay
+from broker.replicas.raft.refill import Refills
 from raftish.core.config import Config
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
 from raftish.core.raft import NotLeader, NotNow
@@ -37,12 +38,11 @@ RAFT = Config(
     promote_lag=30,
 )
 OPTIONS = Options(
-    snapshot_log_bytes=700,
+    snapshot_log_bytes=1000,
     snapshot_step_records=5,
     snapshot_step_bytes=300,
-    snapshot_pause_ms=1,
+    snapshot_pause_ms=3,
 )
-LIMITS = LogLimits(part_bytes=1000, keep_bytes=500)
 KEYS = [f"/i/{n}" for n in range(5)] + [f"/k/{n}" for n in range(5)]
 FIRST = "meta"
 
@@ -101,37 +101,37 @@ class Node:
             hard_states.add(METADATA_GROUP, 0)
         self.host = Host(name, RAFT, process, hard_states, self, world.rng.random, tick_ms=10)
         self.rpc = endpoint(name, process, self._transmit)
+        self.refills = Refills(disk, process, self.rpc, chunk_bytes=6000)
         self.meta = MetadataGroup(
-            name,
-            disk,
+            MetadataLog(name, disk, process),
             process,
-            FIRST,
-            rpc=self.rpc,
+            self.refills,
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
             fatal=self._fatal,
             options=OPTIONS,
-            limits=LIMITS,
-            chunk_bytes=200,
         )
         self.spy()
         self.meta.join(self.host, hard_states.state(METADATA_GROUP), world.first)
+        self.watchers.append(Watcher(world.checker, name, self.meta, "/k/"))
 
     def spy(self):
         meta, checker = self.meta, self.world.checker
         committed_to, reported = meta.committed_to, 0
         restore = meta.replicated.restore
         taken_back = meta.replicated._state.undo
-        begin = meta.replicated.snapshots.begin
-        take_fetched = meta.replicated.snapshots.take_fetched
+        begin = meta._write_snapshot
+        switch = self.refills._switch
+        trim = meta.log._trim
 
         def begun(*args):
             self.world.hazard(self, 0.06, 15)
-            begin(*args)
+            checker.counts["snapshots"] += 1
+            return begin(*args)
 
         def taken(*args):
             self.world.hazard(self, 0.15, 8)
-            take_fetched(*args)
+            return switch(*args)
 
         def spied(index):
             nonlocal reported
@@ -147,12 +147,20 @@ class Node:
             restore(image)
             self.check()
 
+        def trimmed():
+            """The sealed segments must be enough to rebuild the store."""
+            trim()
+            if sealed := [one for one in meta.log.replica.segments if one.state == "SEALED"]:
+                image, _ = replay(sealed, sealed[-1].numbering.last_index)
+                checker.state(self.name, image.lsn, image.records)
+
         def undone(batches, *args):
             checker.counts["rolled back"] += len(batches)
             taken_back(batches, *args)
 
         meta.committed_to, meta.replicated.restore, meta.replicated._state.undo = spied, restored, undone
-        meta.replicated.snapshots.begin, meta.replicated.snapshots.take_fetched = begun, taken
+        meta._write_snapshot, self.refills._switch = begun, taken
+        meta.log._trim = trimmed
 
     def check(self):
         """Check that the node's state equals its committed state whenever nothing is uncommitted."""
@@ -430,5 +438,4 @@ class World:
             node.check()
             for watcher in node.watchers:
                 watcher.finish()
-            self.checker.counts["snapshots"] += node.meta.replicated.snapshots.written
         self.checker.finish()

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from broker.replicas.raft.range_fetch import SegmentFetch
-from broker.replicas.raft.range_restore import RangeRestore
+from broker.replicas.raft.refill import Refills
 from raftish.core.log import RaftLog
 from storage.log.replicated import install_snapshot, log_start
 from storage.log.replicated.chain_writer import ChainWriter
@@ -192,8 +192,8 @@ MUTANTS = [
         "the old log is closed before its replacement is durably recorded",
         (
             (
-                RangeRestore,
-                "_switch_to",
+                Refills,
+                "_switch",
                 "await completion(staging.name)",
                 "staging.name(lambda _: 0)",
             ),

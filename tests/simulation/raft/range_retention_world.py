@@ -8,9 +8,8 @@ from __future__ import annotations
 from functools import partial
 
 from broker.peers.transfer import FetchFailed
-from broker.replicas.raft.range_fetch import SegmentSource
 from broker.replicas.raft.range_group import RangeGroup
-from broker.replicas.raft.range_restore import RangeRestore, Step
+from broker.replicas.raft.refill import Refills
 from raftish.core.entries import Entry
 from raftish.core.messages import PeerPayload
 from raftish.tasks import TaskScope
@@ -72,7 +71,8 @@ class RetentionWorld(World):
         node.deleter = SegmentDeleter(node.disk, node.clock, replica)
         node.restore = None
         node.rpc = endpoint(node.name, node.clock, partial(self._transmit, node.name))
-        SegmentSource(lambda group: node.replica, node.rpc, node.clock.monotonic_ms, chunk_bytes=CHUNK_BYTES)
+        node.refills = Refills(node.disk, node.clock, node.rpc, chunk_bytes=CHUNK_BYTES)
+        node.refills.replicas[GROUP] = replica
         return RangeGroup(node.name, replica, partial(self._restore, node))
 
     def _restore(self, node, request, done):
@@ -92,34 +92,26 @@ class RetentionWorld(World):
                 output.truncate_from, output.entries = None, ()
             self._as_found(node, replica)
             node.range.replaced(replica)
+            node.refills.replicas[GROUP] = replica
             self.checker.restored(node.name)
             self.checker.commit(node.name, replica.commit_index, node.raft.term, leads=False)
 
         async def install():
             try:
-                replica = await node.restore.run(request)
+                await node.refills.install_snapshot(GROUP, node.deleter, request)
             except FetchFailed as error:
                 done(error)
             else:
-                replaced(replica)
+                replaced(self.open(node, node.clock)[0])
                 done(None)
 
-        node.restore = RangeRestore(
-            GROUP,
-            node.replica,
-            node.deleter,
-            node.disk,
-            node.clock,
-            node.rpc,
-            reopen=lambda: self.open(node, node.clock)[0],
-        )
-        TaskScope().spawn(install())
+        node.restore = TaskScope().spawn(install())
         self._look_on(node, node.restore)
 
     def _look_on(self, node, restore):
         """Poll a snapshot install and sometimes cut the power during the short window in which files are swapped."""
-        if self.faulty and restore.step is not Step.OVER and node.restore is restore:
-            if restore.step is Step.SWITCHING and self.rng.random() < 0.2:
+        if self.faulty and not restore.is_done and node.restore is restore:
+            if is_taking_over(node.disk, FOLDER) and self.rng.random() < 0.2:
                 self._cut_shortly(node, "all")
             self.later(1, self._look_on, node, restore)
 
@@ -199,8 +191,8 @@ class RetentionWorld(World):
             super()._deliver(node, message)
 
     def check_against_files(self, node):
-        is_moving = node.restore is not None and node.restore.step is Step.SWITCHING
-        if node.deleter.is_idle and not is_moving:
+        # A snapshot installation closes the deleter before it switches the files.
+        if node.deleter.is_idle:
             super().check_against_files(node)
 
     def _fault(self):

@@ -129,7 +129,7 @@ def through_compaction(folder):
         assert read(brokers)[1] == expected(table)
         brokers.launch(away)
         brokers.leader()
-        wait_until(lambda: "installed the leader's segments" in brokers.log(away), "it was to fetch segments")
+        wait_until(lambda: "installed a peer's segments" in brokers.log(away), "it was to fetch segments")
         # Make the node serve from its own data.
         for node in others[:1]:
             brokers.kill(node)

@@ -120,7 +120,7 @@ def through_retention(folder):
         brokers.leader()
         # A range installs segments twice if retention passes it again, or if its leader changes.
         wait_until(
-            lambda: brokers.log(away).count("installed the leader's segments") >= PARTITIONS,
+            lambda: brokers.log(away).count("installed a peer's segments") >= PARTITIONS,
             "no log was replaced",
         )
         wait_until(lambda: not had & segments(brokers, away), "the replaced segments are still there")

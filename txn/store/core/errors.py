@@ -55,28 +55,3 @@ class OutcomeUnknown(StoreFailed):
 
 class Diverged(MetaStoreError):
     """A committed batch does not apply to this node's state. The node must stop."""
-
-
-class CorruptStore(MetaStoreError):
-    """Durable data is damaged or missing, so the store refuses to open.
-
-    `file` is a path relative to the disk's root, and `position` a byte offset in that file.
-    """
-
-    def __init__(self, file: str, position: int, reason: str) -> None:
-        super().__init__(f"{file} at byte {position}: {reason}")
-        self.file = file
-        self.position = position
-        self.reason = reason
-
-
-class UnknownFormat(MetaStoreError):
-    """A file has a format version that this program cannot read."""
-
-    def __init__(self, file: str, found: int, known: int) -> None:
-        super().__init__(
-            f"{file}: written in format version {found}; this version of the program reads {known}"
-        )
-        self.file = file
-        self.found = found
-        self.known = known

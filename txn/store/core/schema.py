@@ -32,11 +32,3 @@ class Options:
                 raise ValueError(f"{name} must be positive")
         if self.snapshot_step_records <= 0 or self.snapshot_step_bytes <= 0:
             raise ValueError("snapshot_step_records and snapshot_step_bytes must be positive")
-        if self.max_batch_bytes + self.snapshot_step_bytes > MAX_FRAME_BYTES:
-            raise ValueError(
-                f"max_batch_bytes and snapshot_step_bytes must stay below {MAX_FRAME_BYTES} together"
-            )
-
-
-MAX_FRAME_BYTES = 128 * 1024 * 1024
-"""The largest frame that recovery accepts, regardless of the options it was written with."""

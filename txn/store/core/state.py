@@ -41,7 +41,7 @@ class Batch(Struct, frozen=True):
 
     @property
     def effects(self) -> list[Effect]:
-        """Built on demand, because only watches, snapshots and rollbacks need them."""
+        """Built on demand, because only watches and rollbacks need them."""
         written = [_new(Record, (value, self.lsn)) for value in self.puts.values()]
         return list(zip_longest([*self.puts, *self.deletes], self.replaced, written))
 
@@ -191,20 +191,6 @@ class State:
             if len(keys) < size:
                 return
             start, above, size = keys[-1], True, _CHUNK
-
-    def copy_without(self, batches: Sequence[Batch]) -> dict[str, Record]:
-        """Return the records as they were before the most recent batches, given oldest first.
-
-        Records are immutable, so the copy is shallow and takes a few milliseconds per 100,000.
-        """
-        records = self._records.copy()
-        for batch in reversed(batches):
-            for key, old, _ in batch.effects:
-                if old is None:
-                    del records[key]
-                else:
-                    records[key] = old
-        return records
 
 
 def _end_of(prefix: str) -> str | None:

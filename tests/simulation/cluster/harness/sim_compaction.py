@@ -8,7 +8,7 @@ independently, so they may differ in which superseded values they still hold.
 from __future__ import annotations
 
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from broker.replicas.raft.range_restore import RangeRestore
+from broker.replicas.raft.refill import Refills
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
@@ -260,13 +260,13 @@ def run(seed, steps=STEPS, *, reshapes=False):
     operator = Operator(cluster)
     reshaper = Reshaper(cluster, "t", PARTITIONS, rng.choice((500, 1500, 4000))) if reshapes else None
     comes = seed % 2 == 0
-    begun = RangeRestore.__init__
+    begun = Refills.install_snapshot
 
     def counts_restores(*args, **more):
         cluster.restores += 1
-        begun(*args, **more)
+        return begun(*args, **more)
 
-    RangeRestore.__init__ = counts_restores
+    Refills.install_snapshot = counts_restores
     try:
         for step in range(steps):
             if step in (steps // 4, steps // 3) and comes:
@@ -311,4 +311,4 @@ def run(seed, steps=STEPS, *, reshapes=False):
         counts.reshapes = reshaper.done if reshaper is not None else 0
         return counts
     finally:
-        RangeRestore.__init__ = begun
+        Refills.install_snapshot = begun

@@ -208,16 +208,16 @@ def test_unrecognized_or_missing_path_is_an_error(data: Path, tmp_path: Path) ->
     assert run(stranger).exit_code == 1
 
 
-def test_metadata_dump_lists_records_and_the_damage_of_a_snapshot(data: Path) -> None:
-    (snapshot,) = (data / "raft" / "metadata").glob("snapshot-*")
-    for path in (data / "metadata", snapshot):
-        puts = of("put", items(path))
+def test_metadata_dump_lists_records_and_the_damage_of_a_segment(data: Path) -> None:
+    sealed, snapshot = sorted((data / "raft" / "metadata").glob("*.seg"))
+    for path in (data / "metadata", snapshot, sealed):
+        puts = of("put", items(path, "--records"))
         assert {one["key"]: one["value"] for one in puts}["/topic/t"]["partitions"] == 3
-        assert '"/topic/t"' in run(path).output
-    damaged = bytearray(snapshot.read_bytes())
+        assert '"/topic/t"' in run(path, "--records").output
+    damaged = bytearray(sealed.read_bytes())
     damaged[puts[0]["position"] + 9] ^= 1
-    snapshot.write_bytes(damaged)
-    (problem,) = of("problem", items(snapshot, exit_code=1))
+    sealed.write_bytes(damaged)
+    (problem,) = of("problem", items(sealed, exit_code=1))
     assert problem["position"] == puts[0]["position"]
 
 

@@ -16,7 +16,7 @@ import broker.peers
 from broker.peers.membership import JoinOffer, NodeHeartbeat
 from broker.peers.protocol import CODEC
 from broker.peers.ranges import AllLeaders, LeaderStatus, SealRequest
-from broker.peers.transfer import SegmentFile, SegmentList, SnapshotChunkRequest
+from broker.peers.transfer import SegmentChunkRequest, SegmentFile, SegmentList
 from broker.replicas.raft.peer_directory import PEER_MESSAGES
 from raftish.core.messages import PeerPayload
 from raftish.net.envelope import InvalidPeerMessage, Kind, PeerMessage
@@ -53,7 +53,7 @@ def test_the_documented_table_matches_the_code():
 
 
 def test_the_wire_format_is_as_documented():
-    assert CODEC.encode(SealRequest(16, None), 258) == bytes.fromhex("02 01 0000000000000102 93 1d 10 c0")
+    assert CODEC.encode(SealRequest(16, None), 258) == bytes.fromhex("03 01 0000000000000102 93 1d 10 c0")
 
 
 @pytest.mark.parametrize("message", SAMPLES, ids=lambda message: type(message).__name__)
@@ -74,15 +74,15 @@ def test_a_node_reports_invalid_messages_and_keeps_serving():
     node = cluster.controller()
     peer = next(name for name in cluster.names if name != node.node_id)
     payloads = [
-        b"\x03" + CODEC.encode(SAMPLES[0])[1:],
-        CODEC.encode(SnapshotChunkRequest(lsn=1, position=-1)),
+        b"\x04" + CODEC.encode(SAMPLES[0])[1:],
+        CODEC.encode(SegmentChunkRequest(16, 1, 0, position=-1)),
         b"\x91\xa5stops",
         b"",
     ]
     for payload in payloads:
         node.received(PEER_MESSAGES, PeerPayload(peer, node.node_id, 0, payload))
     assert (
-        f"dropped a message from node {peer}: peer protocol version 3 is not supported" in cluster.fatal.pop()
+        f"dropped a message from node {peer}: peer protocol version 4 is not supported" in cluster.fatal.pop()
     )
     cluster.create_topic("t", 1)
     assert {name: member.rpc.rejected for name, member in cluster.members.items() if member.rpc.rejected} == {

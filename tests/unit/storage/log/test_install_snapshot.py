@@ -47,7 +47,7 @@ def reopened(disk: SimDisk) -> Any:
 
 
 def go(target: Chain, source: Chain, until: int | None = None) -> None:
-    """Install as `broker.replicas.raft.range_restore` does, cutting the power at disk change `until`."""
+    """Install as `broker.replicas.raft.refill` does, cutting the power at disk change `until`."""
     if until is not None:
         target.disk.stop_after(until)
     aside = aside_of(target.disk)

@@ -10,10 +10,12 @@ from typing import Any
 from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup, Role
+from broker.replicas.raft.metadata_log import MetadataLog
 from broker.replicas.raft.peer_directory import peer_endpoint
-from broker.replicas.raft.raft_log import LogLimits
+from broker.replicas.raft.refill import Refills
 from raftish.core.config import Config
 from raftish.core.membership import Membership
+from raftish.host.group import Group
 from raftish.host.host import Host
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
@@ -36,12 +38,11 @@ from txn.store import (
 Contents = dict[str, tuple[Any, int]]
 
 OPTIONS = Options(
-    snapshot_log_bytes=400,
+    snapshot_log_bytes=1500,
     snapshot_step_records=3,
     snapshot_step_bytes=120,
 )
 """Small limits, so that a short run covers snapshots."""
-LIMITS = LogLimits(part_bytes=1500, keep_bytes=500)
 
 
 class _NoNetwork:
@@ -137,8 +138,10 @@ class Pair:
         self.disk = SimDisk(self.scheduler)
         self.mirrors: list[Mirror] = []
         self.store: MetaStore
+        self._raft_group: Group | None = None
 
     def open(self) -> None:
+        self._pass_snapshot_entries()
         self.disk.flush_delay_ms = 0
         make_dir_durable(self.disk, "a")
         hard_states = HardStateTable(self.disk, self.scheduler, "a/hard-states")
@@ -150,24 +153,23 @@ class Pair:
         self.host = Host(1, Config(), self.scheduler, hard_states, _NoNetwork(), random.Random(1).random)
         failures: list[Exception] = []
         self.group = MetadataGroup(
-            1,
-            self.disk,
+            MetadataLog(1, self.disk, self.scheduler),
             self.scheduler,
-            "a/meta",
-            rpc=peer_endpoint(1, _NoNetwork(), self.scheduler, 1),
+            Refills(self.disk, self.scheduler, peer_endpoint(1, _NoNetwork(), self.scheduler, 1)),
             on_lead=lambda store, term: None,
             on_follow=lambda: None,
             fatal=failures.append,
             options=OPTIONS,
-            limits=LIMITS,
         )
         # The first entry of the new term follows the recovered log.
         found = self.group.log.last_index
         assert found >= self._floor, f"batch {self._floor} was promised, recovered up to {found}"
         assert found <= self.model.lsn
+        self._raft_group = None
         self.model.roll_back(found)
         self._pass()
         self.group.join(self.host, hard_states.state(METADATA_GROUP), Membership(frozenset({1})))
+        self._raft_group = self.group.group
         self.scheduler.run_until(lambda: self.group.role is Role.LEADING or bool(failures))
         assert not failures
         self.disk.flush_delay_ms = 3
@@ -175,6 +177,10 @@ class Pair:
         self.mirrors = []
         self.durable_lsn = self._floor = self.model.lsn
         self.check()
+
+    def _pass_snapshot_entries(self) -> None:
+        while self._raft_group is not None and self.model.lsn < self._raft_group.next_index - 1:
+            self._pass()
 
     def _pass(self) -> None:
         self.model.history.append(self.model.history[-1])
@@ -195,13 +201,15 @@ class Pair:
         """Close the store cleanly and reopen it."""
         self.wait_durable(self.store.lsn)
         self.scheduler.run_until(lambda: self.durable_lsn >= self.store.lsn)
-        self._floor = self.model.lsn
+        self._floor = self.store.lsn
         self.host.close()
         self.group.close()
+        self.group.log.close()
         self.scheduler.run_until_idle()
         self.open()
 
     def apply(self, ops: Sequence[Op]) -> int:
+        self._pass_snapshot_entries()
         before, known = self.model.lsn, self.store.lsn
         expected = self.model.apply(ops)
         if expected == before:

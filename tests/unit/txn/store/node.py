@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from txn.store import Applied, MetaStore, NotLeading, Op, Options, Replicated
+from txn.store.replicated import Image
 
 OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
 
@@ -15,11 +15,9 @@ OPTIONS = Options(snapshot_step_records=2, snapshot_pause_ms=1)
 class Node:
     """A node that is also its own `Proposer`: proposals are appended to `log`."""
 
-    def __init__(self, disk: SimDisk | None = None, options: Options = OPTIONS) -> None:
+    def __init__(self, image: Image | None = None, options: Options = OPTIONS) -> None:
         self.scheduler = SimScheduler()
-        self.disk = disk or SimDisk(self.scheduler)
-        self.disk.scheduler = self.scheduler
-        self.replicated = Replicated.open(self.disk, "m", self.scheduler, options)
+        self.replicated = Replicated(self.scheduler, options, image or Image())
         self.view = self.replicated.view
         self.log: dict[int, bytes] = {}
         self.last = self.replicated.applied_lsn
@@ -66,21 +64,18 @@ class Node:
 class Leader(Node):
     """A node that leads from lsn 0 on, or from its snapshot, and commits each batch that `apply` is given."""
 
-    def __init__(self, disk: SimDisk | None = None, options: Options = OPTIONS) -> None:
-        super().__init__(disk, options)
+    def __init__(self, image: Image | None = None, options: Options = OPTIONS) -> None:
+        super().__init__(image, options)
         self.store = self.replicated.lead(self)
-        self.snapshots = self.replicated.snapshots
 
     def apply(self, *ops: Op) -> Applied:
         applied = self.store.apply(ops)
         self.commit(applied.lsn)
         return applied
 
-    def snapshot(self) -> None:
-        """Write a snapshot to its end."""
-        self.replicated.snapshot(None)
-        self.scheduler.run_until_idle()
-
-    def reopened(self) -> Leader:
-        """Return the node after a power cut. It has no log, so it keeps only what its snapshot has."""
-        return Leader(self.disk.crash(0, keep="none"))
+    def from_snapshot(self) -> Leader:
+        """Return a node that has loaded a snapshot of this one."""
+        image = Image(lsn=self.store.lsn)
+        for part in self.replicated.snapshot_parts():
+            image.add_snapshot_part(part)
+        return Leader(image)

@@ -9,6 +9,7 @@ import random
 
 import pytest
 
+from storage.segment.format import CorruptLog
 from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut
 from tests.unit.txn.store.metastore_model import Pair, random_ops
@@ -33,22 +34,13 @@ def serve(pair: Pair, seed: int) -> None:
         elif choice < 0.7:
             pair.scheduler.advance(rng.choice([1, 4, 30, 80]))
         if number == BATCHES // 2:
-            snapshots = pair.group.replicated.snapshots
-            assert snapshots.written or snapshots.last_error
             pair.restart()
 
 
-def begin(seed: int, *, snapshots_fail: bool = False) -> Pair:
+def count_changes(seed: int) -> int:
     pair = Pair(seed)
-    if snapshots_fail:
-        pair.disk.fail("write", "snapshot", times=99)
-    return pair
-
-
-def count_changes(seed: int, *, snapshots_fail: bool = False) -> int:
-    pair = begin(seed, snapshots_fail=snapshots_fail)
     serve(pair, seed)
-    assert bool(pair.group.replicated.snapshots.written) != snapshots_fail
+    assert pair.group.log.first_index > 1, "the log was never trimmed"
     return pair.disk.changes
 
 
@@ -87,22 +79,6 @@ def test_power_cut_with_one_kind_of_loss(keep: str) -> None:
             serve(pair, seed)
         pair.crash(at, keep=keep)
         pair.open()
-
-
-def test_power_cut_with_a_log_of_several_files() -> None:
-    """Snapshots fail, so log files accumulate."""
-    seed = 7
-    most = 0
-    for at in range(1, count_changes(seed, snapshots_fail=True) + 1, 2 * STRIDE):
-        pair = begin(seed, snapshots_fail=True)
-        pair.disk.stop_after(at)
-        with pytest.raises(PowerCut):
-            serve(pair, seed)
-        pair.crash(at)
-        most = max(most, len(pair.disk.list("a/meta/log")))
-        pair.open()
-        apply_more_batches(pair, at)
-    assert most > 3
 
 
 @pytest.mark.parametrize("killed", [False, True], ids=["after a power cut", "after a kill"])
@@ -146,3 +122,34 @@ def test_a_killed_process_loses_nothing_durable_not_even_to_a_later_power_cut() 
         assert pair.durable_lsn == pair.model.lsn
         pair.crash(at, keep="none")
         pair.open()
+
+
+def test_a_log_that_lacks_a_segment_that_no_snapshot_replaces_is_refused() -> None:
+    """The snapshot in the second sealed segment was interrupted, so the first one is still needed."""
+    pair = Pair()
+    pair.open()
+    pair.apply([Put(f"/{number}", number) for number in range(30)])
+    pair.group.snapshot()
+    pair.scheduler.run_until(
+        lambda: pair.group.log.replica.active.entries and len(pair.group.log.replica.segments) > 1
+    )
+    pair.kill()
+    pair.open()
+    pair.group.snapshot()
+    pair.scheduler.advance(200)
+    pair.restart()
+    oldest, _, _ = pair.group.log.replica.segments
+    pair.kill()
+    pair.disk.remove(oldest.path)
+    with pytest.raises(CorruptLog, match="no snapshot replaces it"):
+        pair.open()
+
+
+def test_a_nearly_full_disk_postpones_the_roll(monkeypatch: pytest.MonkeyPatch) -> None:
+    pair = Pair()
+    pair.open()
+    for free_bytes, segments in ((1000, 1), (1 << 30, 2)):
+        monkeypatch.setattr(pair.disk, "space", lambda free=free_bytes: (1 << 30, free))
+        pair.apply([Put("/a", "x" * 2000)])
+        pair.scheduler.advance(100)
+        assert len(pair.group.log.replica.segments) == segments

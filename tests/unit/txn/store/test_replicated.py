@@ -7,7 +7,7 @@ from typing import Any
 import msgpack
 import pytest
 
-from tests.unit.txn.store.node import Node
+from tests.unit.txn.store.node import Leader, Node
 from txn.store import (
     ABSENT,
     Change,
@@ -17,6 +17,7 @@ from txn.store import (
     Entry,
     Event,
     NotLeading,
+    Options,
     OutcomeUnknown,
     Put,
     Record,
@@ -25,7 +26,7 @@ from txn.store import (
     TryAgain,
 )
 from txn.store.core.ops import RESERVED
-from txn.store.frames import Image
+from txn.store.replicated import Image
 
 OK = type(None)
 
@@ -185,7 +186,7 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
     node.view.watch(calls.extend, prefix="/a")
     node.replicated.committed(1, payload(["/a", 1, "/i/x", 1]), own=False)
     node.view.when_durable(8, node.tell("8"))
-    image = Image(records={"/a2": Record(7, 9), "/i/y": Record(3, 4)}, lsn=9, note=["n"])
+    image = Image(records={"/a2": Record(7, 9), "/i/y": Record(3, 4)}, lsn=9)
     node.replicated.restore(image)
     node.replicated.committed(10, payload(["/a3", 1], ["/a2"]), own=False)
     node.replicated.restore(Image(lsn=5))
@@ -197,47 +198,27 @@ def test_watches_get_a_new_snapshot_after_a_restore() -> None:
         Change(10, "/a2", Record(7, 9), None),
     ]
     assert node.view.get("/i/y").value == 3
-    assert node.replicated.note == ["n"]
     assert node.replicated.applied_lsn == 10
 
 
-def test_snapshot_holds_the_committed_state_and_its_position() -> None:
-    node = Node()
-    store = node.lead()
-    store.apply([Put(f"/{n}", n) for n in range(6)] + [Put("/q/1", 0)])
-    node.commit(2)
-    node.last += 1
-    node.replicated.passed(3, own=True)
-    expected = node.contents()
-    store.apply([Delete("/0"), Put("/1", "x"), Put("/new", 1), Put("/q/1", 1)])
-    published: list[int] = []
-    node.replicated.snapshots.published = published.append
-    node.replicated.snapshot(["a note"])
-    node.replicated.snapshot(["another"])
-    node.scheduler.run_iteration()
-    store.apply([Put("/2", "y"), Delete("/5")])
-    node.replicated.follow(None)
-    node.scheduler.run_until_idle()
-    assert published == [3]
-    again = Node(node.disk.crash(1, keep="none"))
-    assert again.contents() == expected
-    assert (again.replicated.applied_lsn, again.replicated.note) == (3, ["a note"])
+def test_a_snapshot_and_the_batches_between_its_parts_give_the_store() -> None:
+    node = Leader()
+    for number in range(20):
+        node.apply(Put(f"/{number:02d}", number))
+    image = Image()
+    for number, part in enumerate(node.replicated.snapshot_parts()):
+        image.add_snapshot_part(part)
+        ops = Put(f"/{number * 3 % 20:02d}", "new"), Delete(f"/{number * 7 % 20:02d}"), Put(f"/!{number}", 1)
+        lsn = node.apply(*ops).lsn
+        image.add_batch(lsn, node.log[lsn])
+    assert image.records == dict(node.store.scan(""))
 
 
-def test_failed_snapshot_is_abandoned_and_the_old_one_stays() -> None:
-    node = Node()
-    node.replicated.committed(1, payload(["/a", 1]), own=False)
-    node.replicated.snapshot([1])
-    node.scheduler.run_until_idle()
-    node.replicated.committed(2, payload(["/a", 2]), own=False)
-    for kind in ("create", "write", "flush", "rename"):
-        node.disk.fail(kind, "snapshot")
-        node.replicated.snapshot([2])
-        node.scheduler.run_until_idle()
-        assert node.replicated.snapshots.last_error is not None, kind
-        assert Node(node.disk.kill()).contents() == {"/a": (1, 1)}
-        node = Node(node.disk.kill())
-        node.replicated.committed(2, payload(["/a", 2]), own=False)
+@pytest.mark.parametrize("options", [Options(snapshot_step_records=3), Options(snapshot_step_bytes=250)])
+def test_a_snapshot_part_is_bounded(options: Options) -> None:
+    node = Leader(None, options)
+    node.apply(*(Put(f"/{number}", "x" * 100) for number in range(10)))
+    assert [len(msgpack.unpackb(part)) for part in node.replicated.snapshot_parts()] == [3, 3, 3, 1]
 
 
 def test_node_failure_fails_its_stores() -> None:

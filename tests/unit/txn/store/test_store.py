@@ -1,18 +1,14 @@
-"""Tests `MetaStore` end to end: value round trips, limits, failed batches and a real disk."""
+"""Tests `MetaStore` end to end: value round trips, limits and failed batches."""
 
 from __future__ import annotations
 
-import asyncio
-import gc
 from enum import Enum, IntEnum
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from storage.io.real_disk import RealDisk
 from tests.unit.txn.store.node import Leader
 from txn.store import (
     ABSENT,
@@ -24,7 +20,6 @@ from txn.store import (
     Op,
     Options,
     Put,
-    Replicated,
 )
 from txn.store.core.ops import Applied
 
@@ -71,9 +66,7 @@ def test_values_round_trip(values: list[Any], snapshot: bool) -> None:
     node = Leader()
     node.apply(*(Put(f"/{number}", value) for number, value in enumerate(values)))
     expected = dict(node.store.scan(""))
-    if snapshot:
-        node.snapshot()
-    again = node.reopened()
+    again = node.from_snapshot() if snapshot else Leader()
     again.replicated.committed(1, node.log[1], own=False)
     found = dict(again.view.scan(""))
     assert found == expected
@@ -150,7 +143,6 @@ class TestLimits:
             {"max_key_bytes": -1},
             {"max_value_bytes": 0},
             {"snapshot_step_records": 0},
-            {"max_batch_bytes": 128 * 1024 * 1024},
         ],
     )
     def test_invalid_limits_are_refused(self, options: dict[str, int]) -> None:
@@ -202,49 +194,7 @@ def test_versions_continue_after_a_restart() -> None:
     store.apply([Put("/a", 1), Put("/q/1", 1)])
     store.apply([Delete("/a"), Delete("/q/1")])
     node.commit(node.last)
-    node.snapshot()
-    store = node.reopened().store
+    store = node.from_snapshot().store
     assert store.lsn == 2
     assert store.apply([Put("/a", 1, ABSENT), Put("/q/1", 1)]) == Applied(3)
     assert store.get("/a") == (1, 3)
-
-
-def test_opening_leaves_the_garbage_collector_as_it_was() -> None:
-    assert gc.isenabled()
-    fresh()
-    assert gc.isenabled()
-    gc.disable()
-    try:
-        fresh()
-        assert not gc.isenabled()
-    finally:
-        gc.enable()
-
-
-class AsyncioScheduler:
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self.call_soon = loop.call_soon
-
-    def now_ms(self) -> int:
-        return 0
-
-    def call_later(self, delay_ms: float, callback: Any, *args: Any) -> Any:
-        return self._loop.call_later(delay_ms / 1000, callback, *args)
-
-
-async def test_snapshot_on_a_real_disk_and_loop(tmp_path: Path) -> None:
-    loop = asyncio.get_running_loop()
-    disk = RealDisk(tmp_path, loop.call_soon_threadsafe)
-    node = Leader()
-    replicated = Replicated.open(disk, "meta", AsyncioScheduler(loop), Options(snapshot_step_records=20))
-    for number in range(100):
-        lsn = node.apply(Put(f"/i/{number}", number)).lsn
-        replicated.committed(lsn, node.log[lsn], own=False)
-    published = loop.create_future()
-    replicated.snapshots.published = published.set_result
-    replicated.snapshot(None)
-    assert await published == 100
-    again = Replicated.open(disk, "meta", AsyncioScheduler(loop))
-    assert dict(again.view.scan("")) == dict(node.store.scan(""))
-    disk.close()

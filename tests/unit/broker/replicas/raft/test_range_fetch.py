@@ -11,7 +11,7 @@ import pytest
 from broker.peers.protocol import CODEC
 from broker.peers.transfer import TRANSFER_RETRY, Chunk, FetchFailed, SegmentChunkRequest
 from broker.replicas.raft.range_fetch import SegmentFetch, SegmentSource
-from broker.replicas.raft.range_restore import BACKOFF_MS, RangeRestore, Step
+from broker.replicas.raft.refill import BACKOFF_MS, Refills
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.tasks import Task
@@ -57,16 +57,14 @@ class Transfer:
         mine = self.mine
         self.staging = aside_of(mine.disk)
         fetch = SegmentFetch(GROUP, self.staging, mine.disk, mine.scheduler, self.client, SOURCE)
-        self.task = Task(fetch.fetch_log(min_index))
+        self.task = Task(fetch.run(min_index))
         return self
 
-    def restore(self, deleter: SegmentDeleter, reopen: Any) -> RangeRestore:
-        mine = self.mine
-        restore = RangeRestore(
-            GROUP, mine.replica, deleter, mine.disk, mine.scheduler, self.client, reopen=reopen
-        )
-        self.task = Task(restore.run(SNAPSHOT))
-        return restore
+    def restore(self, deleter: SegmentDeleter) -> None:
+        refills = Refills(self.mine.disk, self.mine.scheduler, self.client)
+        refills.replicas[GROUP] = self.mine.replica
+        self.task = Task(refills.install_snapshot(GROUP, deleter, SNAPSHOT))
+        self.mine.scheduler.run_ready()
 
     def serve(self) -> None:
         while self.requests:
@@ -172,7 +170,7 @@ def test_the_segments_must_reach_the_requested_index() -> None:
 def test_a_source_without_sealed_segments_fails_the_fetch() -> None:
     transfer = Transfer().fetch()
     transfer.theirs = Chain(0)
-    with pytest.raises(FetchFailed, match="no sealed segments"):
+    with pytest.raises(FetchFailed, match="end at index 0"):
         transfer.run()
 
 
@@ -196,11 +194,11 @@ def test_a_failed_restore_leaves_no_files_and_backs_off() -> None:
     mine = transfer.mine
     before = mine.disk.list("r")
     deleter = SegmentDeleter(mine.disk, mine.scheduler, mine.replica)
-    restore = transfer.restore(deleter, lambda: pytest.fail("the replica must not be replaced"))
+    transfer.restore(deleter)
     transfer.until_within(1)
     assert len(mine.disk.list("r")) == len(before) + 1
     mine.scheduler.advance(GIVE_UP_MS + BACKOFF_MS - 50)
-    assert restore.step is Step.OVER
+    assert mine.replica.state == "OPEN"
     assert mine.disk.list("r") == before
     assert not transfer.task.is_done
     mine.scheduler.advance(100)
@@ -226,7 +224,7 @@ def test_retention_deletes_no_file_of_the_old_log_during_the_switch() -> None:
     for partition, end in mine.replica.segments[1].end_offsets().items():
         mine.replica.partition(partition).advance_log_start(end)
     deleter = SegmentDeleter(mine.disk, mine.scheduler, mine.replica)
-    transfer.restore(deleter, lambda: open_one(mine.disk, mine.scheduler))
+    transfer.restore(deleter)
     when_idle, dropped = deleter.when_idle, []
 
     def and_drop(callback: Any) -> None:
@@ -235,7 +233,8 @@ def test_retention_deletes_no_file_of_the_old_log_during_the_switch() -> None:
         dropped.append(deleter.drop())
 
     deleter.when_idle = and_drop  # type: ignore[method-assign]
-    replica = transfer.run()
+    transfer.run()
+    replica = open_one(mine.disk, mine.scheduler)
     assert dropped == [[1, 2], []]
     assert deleter.drop() == ()
     assert [one.segment_id for one in replica.segments] == [1, 2, 3, 4, 5]
