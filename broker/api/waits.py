@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 from uuid import UUID
 
 from broker.coordinator.shard import CoordinatorShard
@@ -12,6 +12,10 @@ from broker.net.call import Steps, Wait
 from broker.net.pacing import Step
 from storage.io.clock import Scheduler
 from txn.retry import AGAIN_MS
+
+RECHECK_MS: Final = 5
+MAX_HELD_MS: Final = 10_000
+"""How long a request waits for a split or merge to finish, or for this node to catch up."""
 
 T = TypeVar("T")
 

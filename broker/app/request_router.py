@@ -3,31 +3,26 @@
 The API table says whether a request is answered from the local replicas and view of the cluster, by a coordinator shard
 (`broker.api.shard_calls`), or by the controller. Other nodes forward the controller's requests to it.
 
-Writes wait while a split, a merge or a leadership transfer is in progress. A starting node forwards Metadata and delays
-data requests until it has caught up with the metadata. A deposed controller closes the connections that wait for it
-instead of returning an error, because its proposals may still commit.
+A starting node forwards Metadata and delays data requests until it has caught up with the metadata. A deposed
+controller closes the connections that wait for it instead of returning an error, because its proposals may still
+commit.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
 from operator import attrgetter
 from typing import Any, Final
-
-from typing_extensions import Buffer
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
 from broker.api.data import metadata
-from broker.api.data.produce import IMPLICIT_ADD_VERSION, TOPIC_ID_VERSION
 from broker.api.forwarding import Relay, forward
 from broker.api.shard_calls import ShardCalls, ShardKey
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
 from broker.api.transactions import init_producer_id
-from broker.api.waits import pause, wait_if
+from broker.api.waits import MAX_HELD_MS, RECHECK_MS, pause, wait_if
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
@@ -42,7 +37,7 @@ from broker.net.read_ahead import Budget
 from broker.net.tenants import Tenants
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.participants import RangeParticipants, Unjoined
+from broker.replicas.transactions.participants import RangeParticipants
 from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
@@ -58,11 +53,6 @@ BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], 
 OF_DATA: Final = frozenset(
     {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
 )
-CHECKED_PER_STEP: Final = 500
-"""How many batches of a transactional Produce are checked before the request may pause."""
-RECHECK_MS: Final = 5
-MAX_HELD_MS: Final = 10_000
-"""How long a request waits for a split or merge to finish, or for this node to catch up."""
 
 
 class RequestRouter:
@@ -109,7 +99,6 @@ class RequestRouter:
         self._asked = OpenCalls()
         """The calls given to the local controller."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
-            ApiKey.PRODUCE: self._produce,
             ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
             ApiKey.DELETE_RECORDS: self._after_barrier(HANDLERS[ApiKey.DELETE_RECORDS]),
         }
@@ -272,69 +261,3 @@ class RequestRouter:
         if topic_id is not None:
             return self.topics.get_by_id(topic_id) is not None
         return wanted.name is not None and self.topics.get(wanted.name) is not None
-
-    def _produce(self, node: Any, call: Call, request: Any) -> None:
-        if request.transactional_id is None and not self.topics.changing and not self.cluster.is_any_held():
-            HANDLERS[ApiKey.PRODUCE](self, call, request)
-        else:
-            call.run(self._write_when_ready(call, request))
-
-    def _write_when_ready(self, call: Call, request: Any) -> Steps[None]:
-        """Wait for leadership transfers, splits and merges, and join the transaction where this is its first write.
-
-        After the deadline the write goes ahead, and the client gets NOT_LEADER_OR_FOLLOWER and retries.
-        """
-        while self._is_held(call, request):
-            yield pause(self.scheduler)
-        deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
-        while True:
-            if self._may_hold(deadline_ms) and self._is_handed_over(call, request):
-                yield pause(self.scheduler, RECHECK_MS)
-            elif (
-                request.transactional_id is None
-                or (yield from self._join(call, request))
-                or self.scheduler.monotonic_ms() > deadline_ms
-            ):
-                break
-        HANDLERS[ApiKey.PRODUCE](self, call, request)
-
-    def _join(self, call: Call, request: Any) -> Steps[bool]:
-        """Join the request's transaction at the ranges that it has not written to yet. Returns False to try again."""
-        unjoined: Unjoined = defaultdict(list)
-        batches = self._batches(call, request)
-        while len(some := list(islice(batches, CHECKED_PER_STEP))) == CHECKED_PER_STEP:
-            self.participants.find_unjoined(some, unjoined)
-            yield 5 * CHECKED_PER_STEP
-        self.participants.find_unjoined(some, unjoined)
-        refused = call.refused_producers = {}
-        if not unjoined:
-            return True
-        implicit = call.version >= IMPLICIT_ADD_VERSION
-        join = partial(self.participants.join, request.transactional_id, unjoined, refused, implicit=implicit)
-        if not (yield from wait_if(join)):
-            yield pause(self.scheduler, RECHECK_MS)
-            return False
-        if not self.topics.changing and not refused:
-            return True
-        # A range may have been split or merged while the coordinator was asked.
-        has_successor = any(partitions[0].log is not log for (log, _), partitions in unjoined.items())
-        return not has_successor and not (self.topics.changing and self._is_handed_over(call, request))
-
-    def _is_handed_over(self, call: Call, request: Any) -> bool:
-        return any(self.cluster.is_held_for_split_or_merge(one) for one, _ in self._batches(call, request))
-
-    def _is_held(self, call: Call, request: Any) -> bool:
-        """Return whether the leadership of one of the request's partitions is being transferred."""
-        return self.cluster.is_any_held() and any(
-            self.cluster.is_held(one) for one, _ in self._batches(call, request)
-        )
-
-    def _batches(self, call: Call, request: Any) -> Iterator[tuple[Partition, Buffer | None]]:
-        by_id = call.version >= TOPIC_ID_VERSION
-        for data in request.topic_data:
-            topic = self.topics.get_by_id(data.topic_id) if by_id else self.topics.get(data.name)
-            partitions = topic.partitions if topic is not None else []
-            count = len(partitions)
-            for part in data.partition_data:
-                if 0 <= part.index < count:
-                    yield partitions[part.index], part.records

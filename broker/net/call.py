@@ -96,8 +96,6 @@ class Call(Struct, eq=False):
     """The connection is gone. The handler may stop, because its response would be dropped."""
     on_abandoned: Step | None = None
     """Set by a handler whose wait the client can make arbitrarily long."""
-    refused_producers: dict[tuple[int, int], KafkaError] = {}
-    """By (producer id, epoch): the error with which the transaction coordinator rejected this Produce request."""
     _built: int = 0
     """The nested messages of the response so far."""
 

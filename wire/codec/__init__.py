@@ -21,7 +21,7 @@ from wire.apis import APIS, MAX_ITEMS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
 from wire.codec.guard import Body, Guard, guard_for
-from wire.codec.produce_codec import ProduceDecoder
+from wire.codec.produce_codec import EndTxnDecoder, ProduceDecoder
 from wire.codec.schema import Kind, UnknownMessage, message_class
 from wire.codec.writer import writer_for
 from wire.errors import ErrorCode, MalformedRequest
@@ -56,8 +56,10 @@ _UNSUPPORTED_API_VERSIONS: Final = struct.Struct(">iihihhh")
 _DECODE_ERRORS: Final = (SerialError, ValueError, OverflowError)
 
 _PRODUCE: Final = ApiKey.PRODUCE
+_END_TXN: Final = ApiKey.END_TXN
 _PRIVATE_APIS: Final = frozenset(key for key, spec in APIS.items() if spec.is_private)
 _produce_decoder: Final = cache(ProduceDecoder)
+_end_txn_decoder: Final = cache(EndTxnDecoder)
 
 _Read = Callable[[Body, int], tuple[Any, int]]
 
@@ -80,6 +82,9 @@ def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_
         # A larger request is for a worker thread, in which the generic decoder lets the event loop run in between.
         request = _produce_decoder(version).decode(body, min(max_items, INLINE_ITEMS))
         if request is not None:
+            return request
+    elif api_key == _END_TXN:
+        if (request := _end_txn_decoder(version).decode(body)) is not None:
             return request
     elif api_key in _PRIVATE_APIS:
         return private_api.decode_request(api_key, body)

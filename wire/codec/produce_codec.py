@@ -1,10 +1,10 @@
 # cython: boundscheck=True, wraparound=False
-"""A hand-written decoder for Produce requests and an encoder for their responses, versions 3 to 13.
+"""Hand-written decoders for the requests of a transaction, Produce and EndTxn, and an encoder for Produce responses.
 
 The results equal those of the generic codec. This module is compiled where a C compiler exists (`wire.native`).
 
-Source: Kafka's ProduceRequest and ProduceResponse messages; KIP-467 (record errors), KIP-482 (compact types), KIP-951
-(current leader), KIP-516 (topic ids).
+Source: Kafka's ProduceRequest, ProduceResponse and EndTxnRequest messages; KIP-467 (record errors), KIP-482 (compact
+types), KIP-951 (current leader), KIP-516 (topic ids).
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from uuid import UUID
 import cython
 from msgspec import Struct
 
-from wire.apis import ApiKey
+from wire.apis import APIS, ApiKey
 from wire.codec.schema import message_class
 from wire.errors import NO_ERROR, ErrorCode
 from wire.packing import (
@@ -43,6 +43,9 @@ _PARTITION_V5: Final = struct.Struct(">ihqqq")
 # The usual remainder of a partition's result: no record errors, no message, no tagged fields.
 _PLAIN_REST_V8: Final = struct.pack(">ih", 0, -1)
 _PLAIN_REST_V9: Final = bytes((1, 0, 0))
+
+# Responses repeat the same few values, and a cache hit needs no Python call.
+_pack_count: Final = lru_cache(maxsize=256)(pack_array_length)
 
 _new: Final = object.__new__
 _set: Final = object.__setattr__
@@ -83,7 +86,7 @@ class _Cursor:
 
     @cython.cfunc
     def integer(self, size: cython.int) -> cython.longlong:
-        """Read a big-endian signed integer of up to 4 bytes."""
+        """Read a big-endian signed integer of up to 8 bytes."""
         start: cython.Py_ssize_t = self._skip(size)
         value: cython.longlong = self._data[start]
         if value > 127:
@@ -200,6 +203,35 @@ class ProduceDecoder:
         return topic
 
 
+@cython.final
+@cython.cclass
+class EndTxnDecoder:
+    """Like `ProduceDecoder`, for EndTxn."""
+
+    _flexible: cython.bint
+    _request_class: Any
+
+    def __init__(self, version: cython.int) -> None:
+        self._flexible = APIS[ApiKey.END_TXN].is_flexible(version)
+        self._request_class = message_class(ApiKey.END_TXN, version, "request")
+
+    def decode(self, body: bytes | memoryview) -> Any:
+        """Return the request, or None if it has tagged fields or is malformed."""
+        cursor: _Cursor = _Cursor(body, self._flexible, 0)
+        request = _new(self._request_class)
+        try:
+            transactional_id = cursor.nullable_string()
+            _set(request, "transactional_id", transactional_id)
+            _set(request, "producer_id", cursor.integer(8))
+            _set(request, "producer_epoch", cursor.integer(2))
+            committed: cython.longlong = cursor.integer(1)
+            _set(request, "committed", committed == 1)
+            cursor.end_of_struct()
+        except (_UnusualRequestError, UnicodeDecodeError):
+            return None
+        return None if cursor._left or transactional_id is None or not 0 <= committed <= 1 else request
+
+
 @lru_cache(maxsize=64)
 def _duration(milliseconds: int) -> timedelta:
     return timedelta(milliseconds=milliseconds)
@@ -210,7 +242,7 @@ def _uuid(encoded: bytes) -> UUID:
     return UUID(bytes=encoded)
 
 
-class ProducePartitionResult(Struct):
+class ProducePartitionResult(Struct, gc=False):
     """The outcome of one partition's batch."""
 
     partition: int
@@ -245,13 +277,13 @@ def encode_produce_response(
     """Return a whole response frame, with its length field and header."""
     flexible: cython.bint = version >= FIRST_FLEXIBLE
     no_tagged_fields = b"\0" if flexible else b""
-    parts = [_INT32.pack(correlation_id), no_tagged_fields, pack_array_length(len(topics), flexible)]
+    parts = [_INT32.pack(correlation_id), no_tagged_fields, _pack_count(len(topics), flexible)]
     for topic in topics:
         if version >= FIRST_WITH_TOPIC_ID:
             parts.append(topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID)
         else:
             parts.append(pack_string(topic.name, flexible))
-        parts.append(pack_array_length(len(topic.partitions), flexible))
+        parts.append(_pack_count(len(topic.partitions), flexible))
         parts += [_pack_partition(version, result) for result in topic.partitions]
         parts.append(no_tagged_fields)
     parts.append(_INT32.pack(throttle_time_ms))

@@ -5,11 +5,10 @@ Each has a `Participant` for the length of one term. It is created when it is fi
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 
-from typing_extensions import Buffer
+from msgspec import Struct
 
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.exchange import Exchange
@@ -25,9 +24,34 @@ from txn.participant.participant import Participant, Producer, Writer, Written
 from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.records.walker import transactional_producer
+from wire.request_types import ProducePartitionProduceData
 
-Unjoined = defaultdict[tuple[object, Producer], list[Partition]]
-"""By log and producer: the partitions of a Produce request that need a Join."""
+
+class Joins(Struct, eq=False):
+    """The Joins that one Produce request needs."""
+
+    transactional_id: str
+    implicit: bool
+    """Transactions v2 (KIP-890): the write itself adds the partitions."""
+    refused: dict[Producer, KafkaError]
+    """Receives the error for each producer that may not write."""
+    producer: Producer | None = None
+    """As in Kafka, a request has one producer."""
+    partitions: dict[object, tuple[Partition, list[int]]] = {}
+    """By log: the first partition to join, and the indexes of all."""
+    was_sent: bool = False
+    waiting: int = 0
+
+    def is_current(self) -> bool:
+        """Return whether the Joins were sent, and no split or merge has replaced one of their ranges since."""
+        return self.was_sent and all(first.log is log for log, (first, _) in self.partitions.items())
+
+    def on_response(self, done: Callable[[], None], error: KafkaError | None) -> None:
+        if error is not None and self.producer is not None:
+            self.refused[self.producer] = error
+        self.waiting -= 1
+        if not self.waiting:
+            done()
 
 
 class RangeLog:
@@ -151,72 +175,53 @@ class RangeParticipants:
         for participant in self._by_group.values():
             participant.close()
 
-    # Before the Produce handler runs.
+    # Called by the Produce handler.
 
-    def find_unjoined(self, batches: Iterable[tuple[Partition, Buffer | None]], found: Unjoined) -> None:
-        """Add the partitions that are led here and that their batch's transaction may not write to yet."""
-        for partition, records in batches:
-            producer = transactional_producer(records)  # The Produce handler reports a malformed batch.
-            if producer is None:
+    def find_unjoined(
+        self, partitions: list[Partition], parts: Iterable[ProducePartitionProduceData], joins: Joins
+    ) -> None:
+        """Add those of a topic's `partitions` that are led here and that their batch may not be written to yet."""
+        for part in parts:
+            index = part.index
+            producer = transactional_producer(part.records)  # Validation reports a malformed batch.
+            if producer is None or not 0 <= index < len(partitions):
                 continue
-            log = partition.log
-            participant = self._by_log.get(log)
+            partition = partitions[index]
+            participant = self._by_log.get(partition.log)
             if participant is not None:
                 writer = participant.writers.get(producer)
-                if writer is None or partition.index not in writer.joined:
-                    found[log, producer].append(partition)
-            elif self._view.leads(partition):
-                found[log, producer].append(partition)
-
-    def join(
-        self,
-        name: str,
-        unjoined: Unjoined,
-        refused: dict[Producer, KafkaError],
-        done: Callable[[], None],
-        *,
-        implicit: bool,
-    ) -> bool:
-        """Join the open transaction of the transactional id `name` for these writes.
-
-        Args:
-            refused: Receives the error for each producer that may not write. As in Kafka, a request has one producer.
-            done: Called once, in a later event-loop iteration.
-            implicit: Transactions v2 (KIP-890): the write itself adds the partitions.
-
-        Returns:
-            False, having done nothing, if a range's leadership is too new or has ended. Route the request again.
-        """
-        joins: list[tuple[Participant, Producer, list[Partition]]] = []
-        for (log, producer), partitions in unjoined.items():
-            # Each Join repeats the name, so made-up producers could turn one request into gigabytes between nodes.
-            if (joins and producer != joins[0][1]) or len(name) > MAX_NAME_BYTES:
-                refused[producer] = wrong_producer(name[:100], producer[0])
+                if writer is not None and index in writer.joined:
+                    continue
+            elif not self._view.leads(partition):
                 continue
-            participant = self._by_log.get(log) or self.of(partitions[0])
+            if joins.producer is None and len(joins.transactional_id) <= MAX_NAME_BYTES:
+                joins.producer = producer
+            if producer != joins.producer:
+                # Each Join repeats the id, so made-up producers could turn one request into gigabytes between nodes.
+                joins.refused[producer] = wrong_producer(joins.transactional_id[:100], producer[0])
+            elif partition.log in joins.partitions:
+                joins.partitions[partition.log][1].append(index)
+            else:
+                joins.partitions[partition.log] = partition, [index]
+
+    def join(self, joins: Joins, done: Callable[[], None]) -> None:
+        """Send the Joins, and call `done` in a later event-loop iteration, when all have a response.
+
+        If a range's leadership is too new or has ended, `Joins.was_sent` stays false. Route the request again then.
+        """
+        targets = []
+        for log, (first, indexes) in joins.partitions.items():
+            participant = self._by_log.get(log) or self.of(first)
             if participant is None:
-                return False
-            joins.append((participant, producer, partitions))
-        waiting = len(joins)
-        if not waiting:
-            self._scheduler.call_soon(done)
-
-        def answered(producer: Producer, error: KafkaError | None) -> None:
-            nonlocal waiting
-            if error is not None:
-                refused[producer] = error
-            waiting -= 1
-            if not waiting:
-                done()
-
+                self._scheduler.call_soon(done)
+                return
+            targets.append((participant, first.topic, indexes))
+        assert joins.producer is not None
+        joins.was_sent, joins.waiting = True, len(targets)
+        name, on_response = joins.transactional_id, partial(joins.on_response, done)
         shard = self._shard_of(name)
-        for participant, producer, partitions in joins:
-            indexes = [partition.index for partition in partitions]
-            topic = partitions[0].topic
-            participant.join(shard, name, producer, topic, indexes, implicit, partial(answered, producer))
-        return True
-
-    # Called by the Produce handler.
+        for participant, topic, indexes in targets:
+            participant.join(shard, name, joins.producer, topic, indexes, joins.implicit, on_response)
 
     def writer(self, partition: Partition, producer: Producer) -> Writer | None:
         """Return the producer's transaction if it has joined the partition in this term and is not closed."""

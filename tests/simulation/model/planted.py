@@ -47,9 +47,11 @@ def counts_every_vote_as_yes():
 def acknowledges_writes_from_memory():
     wait = fault_point("produce.wait").function
 
-    def mutant(state):
-        state.transactional.clear()
-        wait(state)
+    def mutant(write, log):
+        if write.awaits_commit:
+            wait(write, log)
+        else:
+            write.state.waiting -= 1
 
     return patch.object(*fault_point("produce.wait"), mutant)
 

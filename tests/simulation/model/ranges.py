@@ -11,11 +11,11 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
-from broker.api.data import produce, produce_response
+from broker.api.data import produce_errors, produce_response
 from broker.metadata import succession
 from broker.metadata.records import RangeRecord
 from broker.replicas.sequence_gaps import SequenceGaps
-from broker.replicas.transactions.participants import RangeParticipants
+from broker.replicas.transactions.participants import Joins, RangeParticipants
 from broker.replicas.transactions.read_barrier import ReadBarrier, prepared_transactions
 from storage.log.partition_transactions import PartitionTransactions
 from storage.log.replicated.replica import RangeReplica
@@ -146,7 +146,6 @@ class Replica:
         index: int,
         header: BatchHeader,
         value: Value,
-        *,
         txn_seq: int,
         require_known_producer: bool = False,
     ) -> Appended:
@@ -198,12 +197,11 @@ class Node:
     def topics(self) -> Node:
         return self
 
+    cluster = topics
+
     @property
     def ranges(self) -> dict[int, RangeRecord]:
         return {self._leader.address.name: self._leader.record.value}
-
-    def partition(self, topic: Any, index: int) -> Partition:
-        return self._leader.replica.partitions[index]
 
     def replica_of(self, group: int) -> Replica:
         return self._leader.replica
@@ -294,25 +292,22 @@ class RangeLeader(Leader):
         elif self._node.participants.writer(partition, message.producer) is not None:
             self._write(envelope, partition, {})
         else:
-            refused: dict[tuple[int, int], KafkaError] = {}
-            self._node.participants.join(
-                message.transactional_id,
-                {(self.replica, message.producer): [partition]},
-                refused,
-                partial(self._write, envelope, partition, refused),
-                implicit=message.v2,
-            )
+            unjoined = {self.replica: (partition, [partition.index])}
+            joins = Joins(message.transactional_id, message.v2, {}, message.producer, unjoined)
+            self._node.participants.join(joins, partial(self._write, envelope, partition, joins.refused))
 
     def _write(self, envelope: Envelope, partition: Partition, refused: dict) -> None:
         request = envelope.message
         sequence, value = request.arguments
-        call = _Call(self, envelope, refused)
-        state = _ProduceState(call, request.transactional_id, -1, 0, self._node)
-        part = SimpleNamespace(index=partition.index, records=None)
-        validated = _header(request.producer, sequence), value
-        result = fault_point("produce.append").function(self._node, state, _TOPIC, "", part, validated)
-        call.code = ErrorCode(result.error)
-        produce_response.finish(state)
+        call = _Call(self, envelope)
+        state = _ProduceState(self._node, call, request.transactional_id, -1, refused)
+        header = _header(request.producer, sequence)
+        try:
+            fault_point("produce.append").function(state, _TOPIC, "", partition, header, value)
+        except KafkaError as error:
+            part = SimpleNamespace(index=partition.index, records=None)
+            call.code = produce_errors.rejected(state, None, "", part, error).error
+        state.finish()
 
     def _read(self, envelope: Envelope, partition: Partition, _: None) -> None:
         def settled(in_doubt: Collection[TxnKey], _: bool) -> None:
@@ -333,11 +328,10 @@ class _Call:
     correlation_id = 0
     stats = SimpleNamespace(errors=Counter())
 
-    def __init__(self, leader: Leader, envelope: Envelope, refused: dict) -> None:
+    def __init__(self, leader: Leader, envelope: Envelope) -> None:
         request = envelope.message
-        self.version = produce.IMPLICIT_ADD_VERSION if request.v2 else produce.ABORTABLE_VERSION
+        self.version = produce_errors.IMPLICIT_ADD_VERSION if request.v2 else produce_errors.ABORTABLE_VERSION
         self.first_sequences = {}
-        self.refused_producers = refused
         self.code = ErrorCode.none
         self._send = partial(leader.send, envelope.sender)
         self._number = request.number

@@ -27,7 +27,7 @@ GO_ON = (
 )
 """Errors after which a client aborts or calls InitProducerId again."""
 ABORT_AFTER = (ErrorCode.transaction_abortable, ErrorCode.invalid_producer_id_mapping)
-"""Produce versions without the first error code return the second instead (`broker.api.data.produce`)."""
+"""Produce versions without the first error code return the second instead (`broker.api.data.produce_errors`)."""
 ELSEWHERE = (ErrorCode.not_coordinator, ErrorCode.coordinator_load_in_progress)
 RETRY_MS = 20
 STALL_MS = 1200
