@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from enum import IntEnum
 from operator import attrgetter
-from typing import Final, NamedTuple
+from typing import Annotated, Final, NamedTuple
 
-from msgspec import Struct
+from msgspec import Meta, Struct
+
+Unsigned = Annotated[int, Meta(ge=0)]
 
 
 class Kind(IntEnum):
@@ -21,7 +23,7 @@ KINDS: Final = {kind.value: kind for kind in Kind}
 """A lookup is ten times faster than `Kind(value)`, and runs for every received entry."""
 
 
-class Entry(Struct, frozen=True):
+class Entry(Struct, frozen=True, array_like=True, gc=False):
     """One log entry. The pair (term, index) uniquely identifies its content."""
 
     term: int

@@ -31,7 +31,7 @@ from raftish.core.messages import (
     SnapshotRequest,
     TimeoutNow,
 )
-from raftish.core.progress import Progress, Stage
+from raftish.core.progress import PROBE, REPLICATE, Progress
 from raftish.core.quiescence import LeaderQuiescence
 from raftish.core.replica import ReplicaState
 
@@ -121,7 +121,7 @@ class Leadership:
             lag = self._log.last_index - progress.match
             if lag > self._config.promote_lag:
                 raise ChangeRefused(f"node {change.node} is {lag} entries behind")
-            if progress.stage is not Stage.REPLICATE:
+            if progress.stage is not REPLICATE:
                 # In a short log, even an unreachable node is within `promote_lag`.
                 raise ChangeRefused(f"node {change.node} does not answer")
         first, last = self.append(Kind.MEMBERSHIP, [members.encode(changed)])
@@ -194,7 +194,7 @@ class Leadership:
                 if message.index > self._raft.commit:
                     self.advance_commit()
                 self._transfer_if_ready()
-        elif progress.stage is Stage.PROBE and message.index == progress.match == progress.next - 1:
+        elif progress.stage is PROBE and message.index == progress.match == progress.next - 1:
             # The follower lacks an entry that it had acknowledged. If this response is merely late, a probe is wasted.
             self.forget_progress(message.source)
         else:
@@ -347,10 +347,10 @@ class Leadership:
     def _send_appends(self, node: int, progress: Progress, barrier_round: int) -> None:
         """Send what the follower lacks. The append that reaches the end of the log carries `barrier_round`."""
         raft, log = self._raft, self._log
-        while (progress.next <= log.last_index or progress.stage is Stage.PROBE) and progress.may_send:
+        while (progress.next <= log.last_index or progress.stage is PROBE) and progress.may_send:
             first = progress.next
             prev_term = log.term_at(first - 1)
-            if prev_term is None or first < log.first_index:
+            if prev_term is None or not log.can_read(first):
                 self._send_snapshot(node, progress)
                 return
             entries: tuple[Entry, ...] = ()
@@ -392,7 +392,7 @@ class Leadership:
         # A probe is answered only when it is durable, and until then no other append goes to that follower.
         # Entries that merely follow a requested flush must not start another one.
         requested = max(progress.match, min(progress.flush_requested, prev_index))
-        flush = self._flush_index > requested or progress.stage is Stage.PROBE
+        flush = self._flush_index > requested or progress.stage is PROBE
         if flush:
             progress.flush_requested = prev_index + len(entries)
         if barrier_round:

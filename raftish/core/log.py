@@ -55,13 +55,19 @@ class RaftLog:
         """Whether the log has changed since `take_unwritten`."""
         self.last_index = self._submitted_index = self.durable_index = index
         self.last_term = self._view.term_at(index) or 0
+        self._last_term_from = index
+        """All entries from this index on have `last_term`, so most look-ups need not ask the driver."""
 
     @property
     def first_index(self) -> int:
         return self._view.first_index
 
+    def can_read(self, index: int) -> bool:
+        """Return whether the log has not dropped this entry."""
+        return index >= self._tail_first or index >= self._view.first_index
+
     def term_at(self, index: int) -> int | None:
-        if index == self.last_index:
+        if self._last_term_from <= index <= self.last_index:
             return self.last_term
         if index >= self._tail_first:
             return self._tail[index - self._tail_first].term if index <= self.last_index else None
@@ -111,6 +117,8 @@ class RaftLog:
             raise AssertionError(f"{first.term}/{first.index} after {self.last_term}/{self.last_index}")
         self._tail += entries
         self.has_unwritten = True
+        if last.term != self.last_term:
+            self._last_term_from = last.index
         self.last_index, self.last_term = last.index, last.term
 
     def extend(self, count: int) -> None:
@@ -135,7 +143,7 @@ class RaftLog:
             write[1] = min(write[1], last)
         self.durable_index = min(self.durable_index, last)
         self.last_term = self.term_at(last) or 0
-        self.last_index = last
+        self.last_index = self._last_term_from = last
 
     # Writes.
 

@@ -19,10 +19,14 @@ class Stage(Enum):
     SNAPSHOT = "snapshot"
 
 
+# On Python 3.11, looking up an enum member takes as long as a function call.
+PROBE, REPLICATE, SNAPSHOT = Stage
+
+
 class Progress:
     def __init__(self, config: Config, next_index: int, now_ms: float) -> None:
         self._config = config
-        self.stage = Stage.PROBE
+        self.stage = PROBE
         self.match = 0
         """The follower's log matches and is durable up to this index."""
         self.next = next_index
@@ -55,16 +59,16 @@ class Progress:
 
     @property
     def may_send(self) -> bool:
-        if self.stage is Stage.REPLICATE:
+        if self.stage is REPLICATE:
             return (
                 len(self._inflight) < self._config.max_inflight_messages
                 and self.inflight_bytes < self._config.max_inflight_bytes
             )
-        return self.stage is Stage.PROBE and self._probe is None
+        return self.stage is PROBE and self._probe is None
 
     def sent(self, last_index: int, size_bytes: int, now_ms: float) -> None:
         """Record that the entries up to `last_index` were sent."""
-        if self.stage is Stage.PROBE:
+        if self.stage is PROBE:
             self._probe = (last_index, size_bytes)
             self._moved_ms = now_ms
             return
@@ -83,10 +87,10 @@ class Progress:
         if advanced:
             self.match = index
             self._moved_ms = now_ms
-        if self.stage is Stage.PROBE or (self.stage is Stage.SNAPSHOT and advanced):
+        if self.stage is PROBE or (self.stage is SNAPSHOT and advanced):
             # If the entry before the probe matched, the follower is flushing the probe's entries: do not resend.
             probe = self._probe if index >= self.next - 1 else None
-            self._enter(Stage.REPLICATE, self.match + 1, now_ms)
+            self._enter(REPLICATE, self.match + 1, now_ms)
             if probe is not None and probe[0] > self.match:
                 self.sent(*probe, now_ms)
         self.next = max(self.next, self.match + 1)
@@ -94,23 +98,23 @@ class Progress:
 
     def refused(self, prev_index: int, next_index: int, now_ms: float) -> None:
         """Handle a rejection of `prev_index`, unless it is stale."""
-        if self.stage is Stage.SNAPSHOT or prev_index <= self.match:
+        if self.stage is SNAPSHOT or prev_index <= self.match:
             return
-        if self.stage is Stage.REPLICATE or prev_index == self.next - 1:
-            self._enter(Stage.PROBE, max(self.match + 1, min(next_index, prev_index)), now_ms)
+        if self.stage is REPLICATE or prev_index == self.next - 1:
+            self._enter(PROBE, max(self.match + 1, min(next_index, prev_index)), now_ms)
 
     def needs_snapshot(self, now_ms: float) -> None:
-        self._enter(Stage.SNAPSHOT, self.next, now_ms)
+        self._enter(SNAPSHOT, self.next, now_ms)
 
     def tick(self, now_ms: float) -> bool:
         """Return to PROBE after `retry_ms` without progress, as messages may be lost. Returns whether it did."""
         if now_ms - self._moved_ms < self._config.retry_ms:
             return False
         if self._inflight:
-            self._enter(Stage.PROBE, self.match + 1, now_ms)
-        elif self._probe is not None or self.stage is Stage.SNAPSHOT:
+            self._enter(PROBE, self.match + 1, now_ms)
+        elif self._probe is not None or self.stage is SNAPSHOT:
             # Keep `next`: `match` is 0 in a new term, and a timeout says nothing about the follower's log.
-            self._enter(Stage.PROBE, self.next, now_ms)
+            self._enter(PROBE, self.next, now_ms)
         else:
             return False
         return True

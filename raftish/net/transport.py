@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, Protocol, cast
 import asyncio_dgram
 
 from raftish.core.messages import Message
-from raftish.net.codec import DEFAULT_MAX_FRAME_BYTES, BadMessage, Frames, decode, encode
+from raftish.net.codec import DEFAULT_MAX_FRAME_BYTES, BadMessage, Frames, decode, encode_message, frame_of
 from raftish.net.datagram import Beat, Gate, Sender, claimed_source
 from raftish.net.handshake import (
     CHALLENGE_BYTES,
@@ -187,17 +187,8 @@ class Transport:
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
         stream = self._outgoing.get(peer)
-        if stream is None:
-            return
-        room = self.limits.max_queued_bytes - stream.queued_bytes
-        frames: list[bytes] = []
-        for group, message in messages:
-            frame = encode(group, message)
-            if len(frame) <= room or not (frames or stream.queued_bytes):
-                room -= len(frame)
-                frames.append(frame)
-        if frames:
-            stream.send(frames)
+        if stream is not None:
+            stream.send(messages)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
         if peer in self._senders:
@@ -248,7 +239,7 @@ class Transport:
             reader, writer, session_key = await self._connect(peer, address, is_tunnel=False)
         if resolved := writer.get_extra_info("peername"):  # None if the stream has ended already
             self._senders[peer] = Sender(session_key, self.node, peer), resolved[:2]
-        stream = self._outgoing[peer] = _Outgoing(writer.transport)
+        stream = self._outgoing[peer] = _Outgoing(writer.transport, self.limits.max_queued_bytes)
         try:
             await reader.read(1)  # The peer sends nothing after the handshake.
         except OSError as error:
@@ -354,22 +345,24 @@ def _write(transport: asyncio.WriteTransport, data: bytes) -> None:
 
 
 class _Outgoing:
-    """Collects this node's messages to one peer into few writes."""
+    """Collects this node's messages to one peer, of all Raft groups, into one frame per write."""
 
-    def __init__(self, transport: asyncio.WriteTransport) -> None:
+    def __init__(self, transport: asyncio.WriteTransport, max_queued_bytes: int) -> None:
         self._transport = transport
+        self._max_queued_bytes = max_queued_bytes
         self._call_soon = asyncio.get_running_loop().call_soon
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
 
-    def send(self, frames: list[bytes]) -> None:
-        """Write the frames after those that are waiting, within `WAITING_ITERATIONS`."""
+    def send(self, messages: Sequence[tuple[int, Message]]) -> None:
+        """Write the messages after those that are waiting, within `WAITING_ITERATIONS`."""
         is_first = not self._waiting
-        self._waiting += frames
-        self._waiting_bytes += sum(map(len, frames))
-        if self._waiting_bytes > MAX_WAITING_BYTES:
-            self.write_waiting()
-        elif is_first:
+        for encoded in map(encode_message, messages):
+            self._waiting.append(encoded)
+            self._waiting_bytes += len(encoded)
+            if self._waiting_bytes > MAX_WAITING_BYTES:
+                self.write_waiting()
+        if is_first and self._waiting:
             self._call_soon(self._wait, WAITING_ITERATIONS, time.monotonic() + MAX_WAITING_S)
 
     def _wait(self, iterations: int, deadline_s: float) -> None:
@@ -379,13 +372,12 @@ class _Outgoing:
             self.write_waiting()
 
     def write_waiting(self) -> None:
-        if self._waiting:
-            waiting, self._waiting, self._waiting_bytes = self._waiting, [], 0
-            _write(self._transport, b"".join(waiting))
-
-    @property
-    def queued_bytes(self) -> int:
-        return 0 if self._transport.is_closing() else self._transport.get_write_buffer_size()
+        """Write the waiting messages, or drop them if the peer has too much to take already."""
+        if self._waiting and not self._transport.is_closing():
+            queued_bytes = self._transport.get_write_buffer_size()
+            if not queued_bytes or queued_bytes + self._waiting_bytes <= self._max_queued_bytes:
+                self._transport.write(frame_of(self._waiting))
+        self._waiting, self._waiting_bytes = [], 0
 
 
 class _Incoming(asyncio.Protocol):
@@ -456,11 +448,12 @@ class _Incoming(asyncio.Protocol):
             protocol.data_received(received)
 
     def _receive(self, data: bytes) -> None:
+        node, received = self.owner.node, self.owner.receiver.received
         for frame in self._frames.feed(data):
-            group, message = decode(frame)
-            if message.source != self._peer or message.target != self.owner.node:
-                raise BadMessage(f"a message from {message.source} to {message.target}")
-            self.owner.receiver.received(group, message)
+            for group, message in decode(frame):
+                if message.source != self._peer or message.target != node:
+                    raise BadMessage(f"a message from {message.source} to {message.target}")
+                received(group, message)
 
     def _end_handshake(self) -> None:
         if self._deadline is not None:

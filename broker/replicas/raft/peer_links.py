@@ -123,7 +123,7 @@ class PeerLinks:
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
         if peer in self._routes:
-            self._send_directly(self._routes[peer], Routed(peer, _pack(messages)))
+            self._send_directly(self._routes[peer], Routed(peer, encode(messages)))
         elif not self._is_muted:
             self._transport.send(peer, messages)
 
@@ -137,7 +137,7 @@ class PeerLinks:
         is_missing = now_ms - link.expects_datagram_ms >= MISSED_HEARTBEATS * self._config.heartbeat_ms
         is_wanted = is_missing or now_ms < link.streams_beats_until_ms
         if peer in self._routes or (is_wanted and not self._is_silent(link)):
-            self.rpc.send(peer, StreamedBeats(incarnation, _pack(beats), is_missing))
+            self.rpc.send(peer, StreamedBeats(incarnation, encode(beats), is_missing))
 
     def _send_directly(self, peer: int, message: PeerMessage) -> None:
         self._transport.send(
@@ -207,13 +207,9 @@ class PeerLinks:
         return None
 
 
-def _pack(messages: Sequence[tuple[int, Message]]) -> bytes:
-    return b"".join(encode(number, message) for number, message in messages)
-
-
 def _unpack(peer: int, frames: bytes) -> list[tuple[int, Message]]:
     try:
-        return [decode(frame) for frame in Frames().feed(frames)]
+        return [message for frame in Frames().feed(frames) for message in decode(frame)]
     except BadMessage as error:
         log.warning("dropped a message from node %d: %s", peer, error)
         return []

@@ -179,7 +179,7 @@ class ClusterMachine(Machine):
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
         if peer in self._known:
-            frames = [encode(group, message) for group, message in messages]
+            frames = [encode([one]) for one in messages]
             self._peers.send((self.number, peer), self._other(peer)._received, frames)
 
     def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
@@ -195,7 +195,7 @@ class ClusterMachine(Machine):
 
     def _received(self, frames: list[bytes]) -> None:
         for frame in frames:
-            self.member.received(*decode(frame[4:]))
+            self.member.received(*decode(frame[4:])[0])
 
     def _other(self, number: int) -> ClusterMachine:
         machine = self._peers.machines[number]

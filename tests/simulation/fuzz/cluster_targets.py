@@ -6,8 +6,9 @@ import hashlib
 import hmac
 import random
 import struct
-import zlib
 from functools import cache
+
+from crc32c import crc32c
 
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.hard_states import SECTOR_BYTES, HardStateTable
@@ -68,8 +69,8 @@ MESSAGES: tuple[Message, ...] = (
 
 
 def _streams() -> list[bytes]:
-    each = [codec.encode(group, message) for group, message in enumerate(MESSAGES)]
-    return [*each, b"".join(each)]
+    each = [codec.encode([one]) for one in enumerate(MESSAGES)]
+    return [*each, b"".join(each), codec.encode(enumerate(MESSAGES))]
 
 
 def _frames(stream: bytes, size: int) -> list[bytes] | None:
@@ -78,7 +79,7 @@ def _frames(stream: bytes, size: int) -> list[bytes] | None:
     found: list[bytes] = []
     try:
         for at in range(0, len(stream), size):
-            found += reader.feed(stream[at : at + size])
+            found += map(bytes, reader.feed(stream[at : at + size]))
     except BadMessage:
         return None
     return found
@@ -91,15 +92,15 @@ def _check_stream(stream: bytes) -> None:
     for frame in frames or ():
         _check_message(frame)
         # Repeat with a valid checksum, so that the mutation reaches the message decoder.
-        _check_message(struct.pack(">I", zlib.crc32(frame[4:])) + frame[4:])
+        _check_message(struct.pack(">I", crc32c(frame[4:])) + frame[4:])
 
 
 def _check_message(frame: bytes) -> None:
     try:
-        group, message = codec.decode(frame)
+        messages = codec.decode(frame)
     except BadMessage:
         return
-    assert codec.encode(group, message) == struct.pack(">I", len(frame)) + frame
+    assert codec.decode(codec.encode(messages)[4:]) == messages
 
 
 def _datagrams() -> list[bytes]:

@@ -24,7 +24,7 @@ class Link:
         for group, message in messages:
             if self.cluster.lost(self.node, group, message):
                 continue
-            self._pass(peer, "received", *decode(encode(group, message)[4:]))
+            self._pass(peer, "received", *decode(encode([(group, message)])[4:])[0])
 
     def send_beats(self, peer, incarnation, beats):
         self._pass(peer, "received_beats", self.node, incarnation, beats)

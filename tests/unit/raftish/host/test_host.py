@@ -41,7 +41,7 @@ class Wire:
             else:
                 assert not isinstance(message, HeartbeatResponse)
                 self.messages += 1
-            self._pass(peer, "received", *decode(encode(group, message)[4:]))
+            self._pass(peer, "received", *decode(encode([(group, message)])[4:])[0])
 
     def send_beats(self, peer, incarnation, beats):
         for datagram in self.senders[peer].pack(incarnation, beats):

@@ -206,8 +206,8 @@ async def shake_hands(address, node, peer):
 @pytest.mark.parametrize(
     "data",
     [
-        encode(1, TimeoutNow(3, 1, 1)),
-        encode(1, TimeoutNow(2, 3, 1)),
+        encode([(1, TimeoutNow(3, 1, 1))]),
+        encode([(1, TimeoutNow(2, 3, 1))]),
         b"\xff\xff\xff\xff",
         b"\0\0\0\5hello",
     ],
@@ -217,7 +217,7 @@ async def test_peer_that_sends_invalid_data_is_disconnected(data):
     one = Node(1)
     async with nodes(one) as addresses:
         reader, writer = await shake_hands(addresses[1], 2, 1)
-        writer.write(encode(9, TimeoutNow(2, 1, 1)) + data)
+        writer.write(encode([(9, TimeoutNow(2, 1, 1))]) + data)
         with contextlib.suppress(ConnectionError):
             assert await reader.read() == b""
         assert one.inbox.messages == [(9, TimeoutNow(2, 1, 1))]
@@ -237,7 +237,7 @@ def test_unauthenticated_connections_are_limited_and_time_out(run):
                 writer.close()
             await until(lambda: len(one.transport.pending_connections) == 0)
             _, writer = await shake_hands(addresses[1], 2, 1)
-            writer.write(encode(1, TimeoutNow(2, 1, 1)))
+            writer.write(encode([(1, TimeoutNow(2, 1, 1))]))
             await until(lambda: one.inbox.messages)
             writer.close()
 
@@ -264,7 +264,7 @@ def test_messages_to_a_stalled_peer_are_dropped_without_blocking(run):
         for _ in range(400):
             one.transport.send(2, [(1, append(1, 2, 100_000))] * 2)
         await asyncio.sleep(0)
-        assert 0 < one.transport._outgoing[2].queued_bytes <= 1 << 20
+        assert 0 < one.transport._outgoing[2]._transport.get_write_buffer_size() <= 1 << 20
         await one.transport.close()
         server.close()
 

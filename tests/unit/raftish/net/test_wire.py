@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import random
 import struct
-import zlib
 
 import pytest
+from crc32c import crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -22,7 +22,6 @@ from raftish.core.messages import (
     CatchUpResponse,
     Heartbeat,
     HeartbeatResponse,
-    Message,
     PreVoteRequest,
     PreVoteResponse,
     SnapshotRequest,
@@ -30,7 +29,6 @@ from raftish.core.messages import (
     VoteRequest,
     VoteResponse,
 )
-from raftish.net import codec
 from raftish.net.codec import BadMessage, Frames, decode, encode
 from raftish.net.datagram import MAX_BEATS, MAX_DATAGRAM_BYTES, WINDOW, Gate, Sender
 from raftish.net.handshake import Acceptor, HandshakeFailed, Initiator
@@ -91,23 +89,19 @@ MESSAGES = st.one_of(
 )
 
 
-def test_every_message_has_a_number():
-    assert set(codec._BY_TYPE) == set(Message.__args__)
-
-
 @settings(max_examples=300)
-@given(U64, MESSAGES)
-def test_message_round_trips(group, message):
-    assert decode(encode(group, message)[4:]) == (group, message)
+@given(st.lists(st.tuples(U64, MESSAGES), max_size=3))
+def test_messages_round_trip(sent):
+    assert decode(encode(sent)[4:]) == sent
 
 
 @settings(max_examples=100)
 @given(st.lists(st.tuples(U64, MESSAGES), max_size=5), st.integers(1, 40))
 def test_stream_framing_does_not_depend_on_chunk_boundaries(sent, step):
-    stream = b"".join(encode(group, message) for group, message in sent)
+    stream = b"".join(encode([one]) for one in sent)
     frames = Frames()
     decoded = [decode(f) for at in range(0, len(stream), step) for f in frames.feed(stream[at : at + step])]
-    assert decoded == sent
+    assert decoded == [[one] for one in sent]
 
 
 @settings(max_examples=300)
@@ -120,7 +114,7 @@ def test_invalid_bytes_are_refused(data):
 @settings(max_examples=300)
 @given(MESSAGES, st.randoms(use_true_random=False))
 def test_damaged_frame_is_refused_or_decodes_with_a_valid_checksum(message, rng):
-    frame = bytearray(encode(7, message)[4:])
+    frame = bytearray(encode([(7, message)])[4:])
     at = rng.randrange(len(frame))
     frame[at] ^= 1 << rng.randrange(8)
     with pytest.raises(BadMessage):
@@ -128,31 +122,35 @@ def test_damaged_frame_is_refused_or_decodes_with_a_valid_checksum(message, rng)
     # An authenticated peer can still send a damaged frame with a valid checksum.
     body = bytes(frame[4:]) if rng.random() < 0.5 else bytes(frame[4 : rng.randrange(4, len(frame) + 1)])
     try:
-        group, other = decode(struct.pack(">I", zlib.crc32(body)) + body)
+        other = decode(struct.pack(">I", crc32c(body)) + body)
     except BadMessage:
         return
-    assert encode(group, other)[8:] == body
+    assert decode(encode(other)[4:]) == other
 
 
 @pytest.mark.parametrize(
     ("spoil", "word"),
     [
-        (lambda body: b"\3" + body[1:], "version 3"),
-        (lambda body: body[:1] + b"\x63" + body[2:], "kind 99"),
-        (lambda body: body + b"x", "1 bytes after"),
-        (lambda body: body[:-1], "payload of 3 bytes"),
+        (lambda body: b"\2" + body[1:], "version 2"),
+        (lambda body: body[:9] + b"\x63" + body[10:], "value 99"),
+        (lambda body: body[:10] + b"\xff" + body[11:], ">= 0"),
+        (lambda body: body.replace(b"\x94\1\1", b"\x94\1\2"), "entry 2 in the place of entry 1"),
+        (lambda body: body.replace(b"\x94\1\1\0", b"\x94\1\1\2"), "a membership of 3 bytes"),
+        (lambda body: body[:2] + b"\xff" + body[3:], "truncated"),
+        (lambda body: body + b"x", "trailing"),
+        (lambda body: body[:-1], "truncated"),
     ],
 )
 def test_a_refusal_says_why(spoil, word):
-    body = spoil(encode(1, AppendRequest(1, 2, 3, 0, 0, 0, (Entry(1, 1, Kind.NORMAL, b"abc"),)))[8:])
+    body = spoil(encode([(1, AppendRequest(1, 2, 3, 0, 0, 0, (Entry(1, 1, Kind.NORMAL, b"abc"),)))])[8:])
     with pytest.raises(BadMessage, match=word):
-        decode(struct.pack(">I", zlib.crc32(body)) + body)
+        decode(struct.pack(">I", crc32c(body)) + body)
 
 
 def test_entries_with_decreasing_terms_are_refused():
     message = AppendRequest(1, 2, 3, 0, 0, 0, (Entry(2, 1, Kind.NORMAL, b""), Entry(1, 2, Kind.NORMAL, b"")))
     with pytest.raises(BadMessage, match="term 1 after 2"):
-        decode(encode(1, message)[4:])
+        decode(encode([(1, message)])[4:])
 
 
 def test_a_frame_above_the_limit_is_refused_by_its_length():
