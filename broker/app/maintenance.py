@@ -14,7 +14,7 @@ from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
 from broker.replicas.leaderships import Leaderships
-from broker.replicas.load_reports import LoadReports
+from broker.replicas.loads import LoadReports
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.reassignment import ReplicaReassigner

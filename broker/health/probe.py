@@ -113,7 +113,7 @@ class Probe:
                 node,
                 f"{node} refuses records because its disk is full, except for its reserve",
             )
-        for problem in self._member.cleanup.cleaner.problems:
+        for problem in self._member.cleanup.problems:
             yield Finding(Kind.CLEANUP_FAILED, f"{node}: {problem}", f"on {node}, {problem}")
         yield from self._member.links.findings()
         yield from self.tiering.findings()

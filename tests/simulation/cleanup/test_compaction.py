@@ -40,7 +40,7 @@ def test_a_bad_batch_is_reported_and_stops_only_its_own_partition(
     world.advance(3_000)
     assert world.read(0) == [NEW]
     for node in world.nodes:
-        (problem,) = world.node(node).cleanup.cleaner.problems
+        (problem,) = world.node(node).cleanup.problems
         assert "Partition t-1 cannot be compacted past the batch at offset 0" in problem
         assert "before offset 3" in problem
     assert caplog.text.count("cannot be compacted") == len(world.nodes), "logged once"
@@ -48,7 +48,7 @@ def test_a_bad_batch_is_reported_and_stops_only_its_own_partition(
     world.delete_records(1, 3)
     world.advance(2_000)
     assert world.read(1) == [NEW]
-    assert not any(world.node(node).cleanup.cleaner.problems for node in world.nodes)
+    assert not any(world.node(node).cleanup.problems for node in world.nodes)
 
 
 @pytest.mark.parametrize("obstacle", ["open transaction", "young record"])
@@ -166,7 +166,7 @@ def test_a_busy_topic_does_not_keep_a_quiet_one_waiting(world: World) -> None:
     world.create_topic(COMPACT, name="busy")
     world.create_topic(COMPACT)
     held = {node: [] for node in world.nodes}
-    workers = {node: world.node(node).cleanup.cleaner._worker for node in world.nodes}
+    workers = {node: world.node(node).cleanup._worker for node in world.nodes}
     run = {node: worker.run for node, worker in workers.items()}
     for node, worker in workers.items():
         worker.run = lambda job, done, node=node: held[node].append((job, done))
@@ -192,7 +192,7 @@ def test_a_slow_job_does_not_touch_a_replica_that_has_left_and_returned() -> Non
     settings = {key: str(value) for key, value in COMPACT.items()}
     assert world.create("t", assignment=[[1]], settings=settings) is ErrorCode.none
     world.advance(500)
-    worker, held = world.node(1).cleanup.cleaner._worker, []
+    worker, held = world.node(1).cleanup._worker, []
     run, worker.run = worker.run, lambda *job: held.append(job)
     world.write(0, OLD, NEW)
     world.seal()
@@ -222,7 +222,7 @@ def test_a_damaged_segment_is_not_replaced_by_a_shorter_one(world: World) -> Non
     world.advance(3_000)
     assert any(b"must survive" in disk.content(path) for path in world.paths(0))
     if not world.is_cluster:
-        (problem,) = world.node(0).cleanup.cleaner.problems
+        (problem,) = world.node(0).cleanup.problems
         assert path in problem
 
 
@@ -239,5 +239,5 @@ def test_a_job_does_not_take_a_segment_with_a_damaged_trailer_for_an_empty_one()
     world.seal()
     world.advance(3_000)
     assert world.is_on_disk(b"must survive")
-    (problem,) = world.node(0).cleanup.cleaner.problems
+    (problem,) = world.node(0).cleanup.problems
     assert path in problem

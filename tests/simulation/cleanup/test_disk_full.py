@@ -132,13 +132,13 @@ def test_a_cleanup_job_leaves_the_reserve_alone_and_removes_its_files(world: Wor
     before = world.paths(0)
     fill_disk(world, 0, "statvfs")
     world.advance(2_500)
-    assert "disk_reserve_bytes" in world.node(0).cleanup.cleaner.problems[0]
+    assert "disk_reserve_bytes" in world.node(0).cleanup.problems[0]
     world.scheduler.run_until(lambda: world.node(0).replica_manager.cleaning is None)
     assert world.paths(0) == before
     free_disk(world, 0)
     world.advance(1_500)
     assert world.read(0) == [(b"k", b"new")]
-    assert world.node(0).cleanup.cleaner.problems == []
+    assert world.node(0).cleanup.problems == []
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -13,8 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from broker.replicas.raft.range_fetch import SegmentFetch
-from broker.replicas.raft.refill import Refills
+from broker.replicas.raft.refill import Refills, SegmentFetch
 from raftish.core.log import RaftLog
 from storage.log.replicated import install_snapshot, log_start
 from storage.log.replicated.chain_writer import ChainWriter

@@ -272,7 +272,7 @@ def world_that_compacts() -> SimNode:
     for number in range(3):
         write(world, *[(b"%d" % key, b"%d" % number) for key in range(3)])
         seal(world)
-    world.member.cleanup.cleaner.run()
+    world.member.cleanup.start_next_job()
     return world
 
 

@@ -90,7 +90,7 @@ def expected(count: int = JOIN_AT_LEAST + 1, partition: int = 0) -> dict[int, tu
 
 def compact(world: SimNode, ms: int = 3_000) -> None:
     """Run compaction jobs until none is left."""
-    world.member.cleanup.cleaner.run()
+    world.member.cleanup.start_next_job()
     world.scheduler.advance(ms)
 
 
@@ -159,7 +159,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         world = world_with_topic()
         write_segments(world)
         world.scheduler.advance(4_000)
-        world.member.cleanup.cleaner.run()
+        world.member.cleanup.start_next_job()
         # Finish the compaction first, so that the power cuts hit only the join.
         while not any(generation for _, _, generation in layout(world)):
             run_iterations(world, 1)
@@ -171,7 +171,7 @@ def test_a_power_cut_at_every_disk_operation() -> None:
         if not over:
             world.kill() if change % 5 == 0 else world.cut_power(keep=("none", "sectors")[change % 2])
         assert_whole(world)
-        world.member.cleanup.cleaner.run()
+        world.member.cleanup.start_next_job()
         world.disk.stop_after(1 << 40)
         world.scheduler.advance(4_000)
         assert_whole(world)

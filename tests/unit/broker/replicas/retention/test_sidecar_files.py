@@ -229,7 +229,7 @@ def test_a_power_cut_at_every_change_of_a_compaction() -> None:
             seal(world)
         world.scheduler.advance(4_000)
         assert all_resolved(world)
-        world.member.cleanup.cleaner.run()
+        world.member.cleanup.start_next_job()
         came = cut_at(world, change)
         world.scheduler.advance(6_000)
         assert all_resolved(world), sidecars(world)

@@ -10,8 +10,7 @@ import pytest
 
 from broker.peers.protocol import CODEC
 from broker.peers.transfer import TRANSFER_RETRY, Chunk, FetchFailed, SegmentChunkRequest
-from broker.replicas.raft.range_fetch import SegmentFetch, SegmentSource
-from broker.replicas.raft.refill import BACKOFF_MS, Refills
+from broker.replicas.raft.refill import BACKOFF_MS, Refills, SegmentFetch, SegmentSource
 from raftish.core.membership import Membership
 from raftish.core.messages import SnapshotRequest
 from raftish.tasks import Task
