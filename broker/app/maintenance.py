@@ -28,7 +28,6 @@ from broker.tiering.service import Tiering
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TaskScope
 from storage.log.replicated.replica import RangeReplica
-from txn import keys
 
 
 class MaintainedNode(Protocol):
@@ -53,7 +52,6 @@ class Maintenance:
     def __init__(self, env: Environment, node: MaintainedNode) -> None:
         disk, scheduler, config = env.disk, env.scheduler, env.config
         rpc, topics, replicas, controller = node.rpc, node.topics, node.replica_manager, node.controller
-        self._metadata = node.consensus.metadata
         self._tasks = TaskScope()
 
         self.log_starts = LogStarts(
@@ -121,9 +119,6 @@ class Maintenance:
     def _find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
         if record.holds_shards:
             return find_shard_gap(replica)
-        # After an unsafe recovery, the metadata may be older than the logs.
-        if self._metadata.view.get(keys.RECOVERIES) is not None:
-            return None
         return self.log_starts.find_gap(record, replica)
 
     def close(self) -> None:

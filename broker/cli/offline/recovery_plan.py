@@ -9,6 +9,7 @@ Each range falls into one of three cases:
 The metadata and the range logs may be from different moments, so the plan restores these invariants:
 
 - `/log-start` does not reach beyond the end of a log, because those offsets will be reused.
+- Nor does it lie before a log's oldest segment, because a start would take that for a lost file.
 - A tiered topic uploads and deletes nothing until its bucket is known to hold none of those offsets.
 - A range that starts anew has a loss term, so that no transaction that wrote to it elsewhere commits.
 - Producer ids and Raft group ids that the other nodes may have allocated are skipped.
@@ -223,9 +224,14 @@ class Planner:
         return ends
 
     def _log_starts(self, ends: Mapping[tuple[str, int], int]) -> None:
-        for key, value in self._records.items():
-            if not key.startswith(keys.LOG_STARTS):
-                continue
+        starts = {key: dict(value) for key, value in self._records.items() if key.startswith(keys.LOG_STARTS)}
+        for group in self._plan.alone:
+            record = self._ranges[group]
+            for index, offset in self._here.replicas[group].starts.items():
+                if offset and not record.holds_shards:
+                    known = starts.setdefault(keys.log_starts(record.topic), {})
+                    known[index] = max(offset, known.get(index, 0))
+        for key, value in starts.items():
             topic = key[len(keys.LOG_STARTS) :]
             for index, offset in value.items():
                 if offset > (end := ends.get((topic, index), offset)):

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -133,6 +133,8 @@ class Replica:
     """The log ends with the final roll of a split or merge."""
     unresolved: Mapping[keys.TxnKey, bool]
     """The unresolved transactions at the end of the log, and whether each is prepared."""
+    starts: Mapping[int, int] = field(default_factory=dict)
+    """The first offset of each partition that is still in a file."""
 
 
 @contextmanager
@@ -162,6 +164,7 @@ def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
             {log.partition: log.end_offset for log in scan.partitions},
             scan.retired_at > 0,
             {key: scan.transactions.is_prepared(key) for key in scan.transactions.unresolved()},
+            {log.partition: log.log_start_offset for log in scan.partitions},
         )
 
 

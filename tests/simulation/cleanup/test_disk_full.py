@@ -154,3 +154,21 @@ def test_a_lower_retention_frees_a_full_disk_without_waiting_for_the_next_check(
     world.alter({"retention.bytes": 0})
     world.advance(3 * HURRIED_INTERVAL_MS)
     assert not world.is_on_disk(LARGE)
+
+
+def test_a_full_follower_frees_its_disk_although_it_takes_no_entries() -> None:
+    """This is why log starts are metadata. As entries of the range, they would follow the records that it refuses."""
+    world = World(3)
+    world.create_topic({})
+    for value in (b"oldest", b"older"):
+        world.write(0, (b"k", value))
+        world.seal()
+    world.advance(100)
+    full = (world.leaders("t")[0] + 1) % 3
+    replica, oldest = world.partitions(full)[0].log, world.paths(full)[0]
+    last_index = replica.last_index
+    fill_disk(world, full, "statvfs")
+    assert produce(world) is ErrorCode.none
+    world.delete_records(0, 1)
+    world.cluster.run_until(lambda: not world.disk(full).exists(oldest), max_ms=5_000)
+    assert replica.last_index == last_index

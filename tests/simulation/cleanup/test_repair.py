@@ -20,6 +20,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
     values_in,
     write_more,
 )
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.support.campaigns import campaign_size
 from tests.support.sim.producer import fetch_one
 from wire.errors import ErrorCode
@@ -173,6 +174,27 @@ def test_an_only_replica_that_lacks_its_oldest_segment_stays_offline(is_deleted:
     else:
         assert "offsets 0 to 0 of t-0 are in no file" in hosted.damage
         assert hosted.range is None
+
+
+@pytest.mark.parametrize("lost", ["before", "after"])
+def test_an_unsafe_recovery_excuses_only_the_segments_that_were_gone_by_then(lost: str) -> None:
+    """The survivor's metadata may lack the log start for which a segment was dropped."""
+    world = cluster()
+    world.seal()
+    world.advance(100)
+    oldest = world.paths(0)[0]
+    if lost == "before":
+        world.disk(0).remove(oldest)
+        world.disk(0).flush_dir(world.directories(0)[0])
+    go_on_alone(world.cluster, 0)
+    restart_without(world, 0, oldest)
+    world.cluster.controller()
+    world.advance(1_000)
+    hosted = replica_of(world, 0)
+    if lost == "before":
+        assert (hosted.damage, hosted.replica.partition(0).log_start_offset) == (None, 4)
+    else:
+        assert "offsets 0 to 3 of t-0 are in no file" in str(hosted.damage)
 
 
 def test_a_single_broker_that_lacks_its_oldest_segment_does_not_start() -> None:

@@ -183,7 +183,7 @@ def test_the_cleaner_examines_changed_ranges_in_steps(monkeypatch):
     cluster = SimRanges(3)
     create_topics(cluster, [f"topic-{number}" for number in range(6)])
     member = cluster.controller()
-    with mock.patch.object(member.cleanup, "_needs_cleaner", return_value=True) as examined:
+    with mock.patch.object(member.cleanup, "_may_need_job", return_value=True) as examined:
         member.cleanup._cleanable_logs()
         assert examined.call_count <= 4
         cluster.scheduler.run_ready()
