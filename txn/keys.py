@@ -1,7 +1,7 @@
 """The key layout of the metadata store. See docs/design.md, "Metadata store".
 
 All keys are built and parsed here. Numbers are zero-padded, so key order is numeric order. Names that may contain
-"/" (transactional ids, group ids) are either escaped or placed last in the key.
+"/" (sinks, group ids) are either escaped or placed last in the key.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from urllib.parse import quote, unquote
 from uuid import UUID
 
 NODE = "/node"
-SHARD = "/shard"
-"""In a coordinator shard: the term of its last leader, and those of the last losses."""
 NODES = "/nodes/"
 RECOVERIES = "/recoveries"
 """The random ids of the unsafe recoveries that the cluster has gone through."""
@@ -21,8 +19,6 @@ BROKER_CONFIGS = "/broker-config/"
 GROUP_CONFIGS = "/group-config/"
 GROUP_CONFIG_OWNERS = "/group-config-owner/"
 
-TXIDS = "/txid/"
-TXNS = "/txn/"
 TOPICS = "/topic/"
 RANGES = "/range/"
 GROUP_NUMBERS = "/group-numbers"
@@ -40,10 +36,10 @@ TXN_GROUPS = "/txn-group/"
 SINKS = "/sink/"
 
 TxnKey = tuple[int, int, int]
-"""(producer id, epoch, txn_seq): identifies a transaction in the store and in every batch it wrote."""
+"""(producer id, epoch, txn_seq): identifies a transaction in the journal and in every batch it wrote."""
 
 
-_TXN = TXNS + "%019d/%05d/%020d"
+_TXN = "%019d/%05d/%020d"
 _TERM_SHIFT = 32
 _SHARD_SHIFT = 53
 
@@ -96,17 +92,8 @@ def parse_cluster_node(path: str) -> int:
     return int(path[len(NODES) :])
 
 
-def txid(transactional_id: str) -> str:
-    return TXIDS + transactional_id
-
-
-@lru_cache(maxsize=4_096)  # needed five times between a transaction's first write and its deletion
-def txn(key: TxnKey) -> str:
-    return _TXN % key
-
-
 def parse_txn(path: str) -> TxnKey:
-    """Return the transaction that a `/txn/`, `/pending-offset/` or `/vote/` key belongs to."""
+    """Return the transaction that a `/pending-offset/` or `/vote/` key belongs to."""
     _, _, producer_id, epoch, txn_seq = path.split("/")[:5]
     return int(producer_id), int(epoch), int(txn_seq)
 
@@ -176,7 +163,7 @@ def group_offset(group_id: str, topic_id: UUID, partition: int) -> str:
 
 def pending_offset(key: TxnKey, group_id: str, topic_id: UUID, partition: int) -> str:
     """Return the key of an offset that a transaction holds, in the shard of the consumer group."""
-    transaction = txn(key)[len(TXNS) :]
+    transaction = _TXN % key
     return f"{PENDING_OFFSETS}{transaction}/{quote(group_id, safe='')}/{topic_id.hex}/{partition:010d}"
 
 
@@ -193,7 +180,7 @@ def parse_pending_offset(path: str) -> tuple[TxnKey, str, UUID, int]:
 
 def vote(key: TxnKey) -> str:
     """Return the key of the vote of a consumer group's shard on a transaction."""
-    return VOTES + txn(key)[len(TXNS) :]
+    return VOTES + _TXN % key
 
 
 MEMBER = "member"

@@ -1,7 +1,7 @@
 """The messages between coordinator shards and participants. See docs/design.md, "Commit protocol".
 
 All are one-way. They may be lost, repeated and reordered, and may reach a deposed leader. The sender of a request
-repeats it until it has the response.
+repeats it until it has the response. Each message but Join and JoinRefused names a batch of transactions.
 
     participant to coordinator        coordinator to participant
     Join                              Joined or JoinRefused
@@ -24,7 +24,10 @@ from wire.errors import ErrorCode
 RETRY_MS: Final = 100
 """A request is repeated when it has had no response for one whole period of this length."""
 MAX_DEFERRED_PERIODS: Final = 4
-"""The records and entries of resolution wait at most so many periods for a commit whose flush they can share."""
+"""An Outcomes entry waits at most so many periods for a commit whose flush it can share."""
+
+Span = tuple[int, int]
+"""(first partition, last partition)"""
 
 
 class Scope(NamedTuple):
@@ -66,13 +69,13 @@ class Join(_Message, frozen=True, tag=1):
 
 
 class Joined(_Message, frozen=True, tag=2):
-    """The shard has replicated the Join, or committed it if the transaction is durable."""
+    """The journal has replicated these Joins, or committed them if their transactions are durable."""
 
     to: int
     term: int
-    number: int
-    txn_seq: int
     durable: bool
+    grants: list[tuple[int, int]]
+    """(`Join.number`, txn_seq)"""
 
 
 class JoinRefused(_Message, frozen=True, tag=3):
@@ -86,51 +89,50 @@ class JoinRefused(_Message, frozen=True, tag=3):
 
 
 class Prepare(_Message, frozen=True, tag=4):
-    """Close the transaction, and vote for the writes that were accepted under `joined`."""
+    """Close the transactions, and vote for the writes that were accepted under `joined`."""
 
     to: int
     """`joined.id`, or a successor of that range."""
-    key: TxnKey
     joined: Scope
+    keys: list[TxnKey]
 
 
 class Vote(_Message, frozen=True, tag=5):
-    """The participant has committed a Prepare entry with this loss term."""
+    """The participant has committed a Prepare entry with this loss term for each of the transactions."""
 
     shard: int
-    voter: int
-    key: TxnKey
-    joined_id: int
-    joined_term: int
+    """Any shard of the coordinator that asked."""
+    joined: Scope
+    span: Span | None
+    """The partitions of a voter that is a successor of the joined range."""
+    keys: list[TxnKey]
     loss_term: int
-    span: tuple[int, int] | None = None
-    """The first and last partition of a voter that is a successor of the joined range."""
 
 
 class Committed(_Message, frozen=True, tag=6):
-    """Readers may see the transaction. The participant keeps its vote until `Resolve`. Not repeated."""
+    """Readers may see the transactions. The participant keeps its votes until `Resolve`. Not repeated."""
 
     to: int
-    key: TxnKey
+    keys: list[TxnKey]
 
 
 class Resolve(_Message, frozen=True, tag=7):
-    """Write these outcomes to the participant's log. No later coordinator will ask for their votes."""
+    """Write this outcome of the transactions to the log. No later coordinator will ask for their votes."""
 
     to: int
-    shard: int
-    committed: list[TxnKey]
-    aborted: list[TxnKey]
+    joined: Scope
+    keys: list[TxnKey]
+    committed: bool
 
 
 class Resolved(_Message, frozen=True, tag=8):
-    """The participant has committed the outcomes of these transactions in its log."""
+    """The participant has committed the outcome of a `Resolve` in its log. The fields are those of `Vote`."""
 
     shard: int
-    participant: int
+    joined: Scope
+    span: Span | None
     keys: list[TxnKey]
-    span: tuple[bytes, int, int] | None = None
-    """The participant's topic id, and its first and last partition."""
+    committed: bool
 
 
 class Query(_Message, frozen=True, tag=9):

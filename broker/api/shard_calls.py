@@ -30,6 +30,8 @@ class ShardKey(NamedTuple):
     """Returns the request's transactional id, sink or consumer group."""
     refuse: Refuse
     """Answers the request with an error code."""
+    confirms_leadership: bool = False
+    """Whether the handler answers only after a commit or a barrier of the journal, so that none has to follow."""
 
 
 def refuse_with(**fields: Any) -> Refuse:
@@ -55,10 +57,11 @@ class ShardCalls:
         def handle(node: Any, call: Call, request: Any) -> None:
             number = manager.number_of(key.of(request))
             shard = manager.get(number)
-            if shard is None or not shard.is_active_leader:
+            if shard is None or shard.coordinator.journal.is_stalled:
                 call.run(handle_later(call, request, number))
                 return
-            call.confirm_before_answer(manager.begin_confirmation(number))
+            if not key.confirms_leadership:
+                call.confirm_before_answer(manager.begin_confirmation(number))
             handler(shard, call, request)
             if not call.answered:
                 self._calls[number].add(call)
@@ -102,7 +105,7 @@ class ShardCalls:
         found = {number: manager.find(number) for number in dict.fromkeys(numbers.values())}
         may_wait = True
         for number in found:
-            if may_wait or manager.get(number) is not None:
+            if may_wait or isinstance(manager.find(number), CoordinatorShard):
                 found[number] = yield from self.enter(call, number)
                 may_wait = may_wait and found[number] is not ErrorCode.coordinator_load_in_progress
             else:

@@ -214,7 +214,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.END_TXN: Api(
         end_txn.handle,
         requires(need(WRITE, TRANSACTIONAL_ID, "transactional_id", error())),
-        runs_on=OF_PRODUCER,
+        runs_on=OF_PRODUCER._replace(confirms_leadership=True),
     ),
     ApiKey.WRITE_TXN_MARKERS: Api(
         write_txn_markers.handle,

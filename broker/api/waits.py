@@ -11,7 +11,7 @@ from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Steps, Wait
 from broker.net.pacing import Step
 from storage.io.clock import Scheduler
-from txn.retry import AGAIN_MS
+from txn.core.journal import STALL_RETRY_MS
 
 RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
@@ -82,6 +82,6 @@ def await_deletions(node: CoordinatorShard) -> Steps[None]:
         yield pause(node.scheduler)
 
 
-def pause(scheduler: Scheduler, delay_ms: float = AGAIN_MS) -> Wait:
+def pause(scheduler: Scheduler, delay_ms: float = STALL_RETRY_MS) -> Wait:
     """Return a step that resumes a little later."""
     return partial(scheduler.call_later, delay_ms)

@@ -12,20 +12,17 @@ from broker.coordinator.expiry import Expiry
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.services import NodeServices
-from broker.coordinator.shard import CoordinatorShard
 from broker.coordinator.totals import ShardTotals
 from broker.replicas.changes import NodeChanges
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.raft.metadata_group import MetadataGroup
-from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import next_iteration
 from txn.core.stats import TransactionStats
-from txn.store import MetaStore
 
 
 class CoordinatingNode(Protocol):
@@ -60,7 +57,7 @@ class Coordinators:
         )
         self.producer_ids = ProducerIds(node.rpc, node.membership.controller_id, node.access.ledger)
         self.expiry = Expiry(scheduler, node.settings, self.shards)
-        self._services = NodeServices(
+        self.services = NodeServices(
             settings=node.settings,
             topics=node.topics,
             cluster=node.view,
@@ -82,11 +79,6 @@ class Coordinators:
     def _lacks_deletion(self) -> bool:
         return self._node.membership.directory.deletion_lsn > self._node.topics.topics_lsn
 
-    def make_shard(
-        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
-    ) -> CoordinatorShard:
-        return CoordinatorShard(store, number, term, loss_term, tasks, self._services)
-
     def loss_term(self, group: int, shard: int) -> int:
         return self._node.view.loss_term(group, shard)
 
@@ -101,6 +93,9 @@ class Coordinators:
             await self._node.metadata_barrier.catch_up()
         # The watches must first deliver the records that were just applied.
         await next_iteration(self._scheduler)
+
+    async def await_change(self) -> None:
+        await self._node.changes.wait()
 
     def on_load_ended(self) -> None:
         self._node.changes.wake()

@@ -43,8 +43,8 @@ from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
 from storage.io.clock import Scheduler
+from txn.core.journal import STALL_RETRY_MS
 from txn.participant.partition import Partition
-from txn.retry import AGAIN_MS
 from wire.apis import ApiKey
 
 BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], None]]
@@ -146,7 +146,7 @@ class RequestRouter:
                 return
             if not controller.is_active_leader:
                 call.hold()
-                self.scheduler.call_later(AGAIN_MS, call.release, lambda: handle(node, call, request))
+                self.scheduler.call_later(STALL_RETRY_MS, call.release, lambda: handle(node, call, request))
                 return
             if self._begin_confirmation is not None and call.api_key != ApiKey.METADATA:
                 # The handler may answer from memory, which a newer controller may have overtaken. Metadata is exempt,

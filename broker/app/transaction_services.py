@@ -58,14 +58,16 @@ class TransactionServices:
 
     def _shard_participant(self, number: int) -> Participant | None:
         shard = self._shards.find(number)
-        return None if isinstance(shard, ErrorCode) else shard.participant.protocol
+        return (
+            None if isinstance(shard, ErrorCode) or not shard.is_active_leader else shard.participant.protocol
+        )
 
     def _on_sink_offsets(
         self, peer: int, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]
     ) -> None:
         def hold(has_caught_up: bool) -> None:
             shard = self._shards.find(request.shard)
-            if isinstance(shard, ErrorCode) or not has_caught_up:
+            if isinstance(shard, ErrorCode) or not (has_caught_up and shard.is_active_leader):
                 respond(None)
             else:
                 shard.participant.hold_for_sink(request, respond)

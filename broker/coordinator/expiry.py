@@ -6,25 +6,19 @@ iteration, for one shard after the other.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 
 from broker.config.broker_settings import BrokerSettings
-from broker.coordinator.shard import CoordinatorShard
+from broker.coordinator.manager import ShardManager
 from raftish.tasks import TaskScope, next_iteration, sleep
 from storage.io.clock import Scheduler
-from txn.retry import AGAIN_MS
-from txn.store import StoreFailed, TryAgain
+from txn.core.journal import STALL_RETRY_MS, Journal
 
 
 class Expiry:
-    """Runs the periodic sweeps. `shards` yields the shards that serve on this node."""
+    """Runs the periodic sweeps."""
 
-    def __init__(
-        self,
-        scheduler: Scheduler,
-        settings: BrokerSettings,
-        shards: Iterable[CoordinatorShard],
-    ) -> None:
+    def __init__(self, scheduler: Scheduler, settings: BrokerSettings, shards: ShardManager) -> None:
         self._scheduler = scheduler
         self._settings = settings
         self._shards = shards
@@ -44,27 +38,23 @@ class Expiry:
         config = self._settings.current
         while True:
             await sleep(self._scheduler, config.transaction_remove_expired_transaction_cleanup_interval_ms)
-            for shard in list(self._shards):
-                await self._sweep(
-                    shard, shard.coordinator.id_expiry.part, config.transactional_id_expiration_ms
-                )
-                await self._sweep(shard, shard.coordinator.sink_expiry.part, config.sink_expiration_ms)
+            for one in self._shards.coordinators():
+                await self._sweep(one.journal, one.expire_ids, config.transactional_id_expiration_ms)
+                await self._sweep(one.journal, one.multi_producer.expire_sinks, config.sink_expiration_ms)
 
     async def _expire_offsets(self) -> None:
         config = self._settings.current
         while True:
             await sleep(self._scheduler, config.offsets_retention_check_interval_ms)
-            for shard in list(self._shards):
-                await self._sweep(shard, shard.offset_expiry.part, config.offsets_retention_minutes * 60_000)
+            retention_ms = config.offsets_retention_minutes * 60_000
+            for shard in self._shards:
+                await self._sweep(shard.coordinator.journal, shard.offset_expiry.part, retention_ms)
 
-    async def _sweep(self, shard: CoordinatorShard, part: Callable[[int], bool], expiration_ms: int) -> None:
+    async def _sweep(self, journal: Journal, part: Callable[[int], bool], expiration_ms: int) -> None:
         more = True
-        while more and not shard.scheduler.is_over:
-            try:
-                more = part(self._scheduler.now_ms() - expiration_ms)
-            except TryAgain:
-                await sleep(self._scheduler, AGAIN_MS)
-            except StoreFailed:
-                return  # the shard's next leader sweeps it
+        while more and journal.failure is None:
+            if journal.is_stalled:
+                await sleep(self._scheduler, STALL_RETRY_MS)
             else:
+                more = part(self._scheduler.now_ms() - expiration_ms)
                 await next_iteration(self._scheduler)

@@ -17,6 +17,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.view import RangesView
 from raftish.tasks import completion
 from storage.io.clock import Scheduler, Timer
+from txn.coordinator.coordinator import Coordinator
 from wire.errors import ErrorCode, KafkaError
 
 LOAD_WAIT_MS: Final = 2_000
@@ -30,7 +31,7 @@ class ShardManager:
 
     Attributes:
         on_ended: Called with the numbers of the shards that stop serving, before their stores report any error.
-        open_transactions: Those of each shard that serves. Every new transaction adds up their numbers.
+        open_transactions: Those of each range that serves. Every new transaction adds up their numbers.
     """
 
     def __init__(
@@ -55,8 +56,12 @@ class ShardManager:
     def __iter__(self) -> Iterator[CoordinatorShard]:
         return iter(list(self._shards.values()))
 
+    def coordinators(self) -> list[Coordinator]:
+        """Return the transaction coordinator of each range that serves. The shards of a range share it."""
+        return [term.coordinator for term in self._terms.values() if term.is_serving]
+
     def get(self, number: int) -> CoordinatorShard | None:
-        """Return a shard that serves here."""
+        """Return a shard that serves here and is in use."""
         return self._shards.get(number)
 
     def number_of(self, key: str) -> int:
@@ -67,7 +72,7 @@ class ShardManager:
     def find(self, number: int) -> CoordinatorShard | ErrorCode:
         """Return a shard that serves here, NOT_COORDINATOR, or COORDINATOR_LOAD_IN_PROGRESS.
 
-        If this node leads the shard and it has no records yet, this call starts to create it.
+        If this node leads the shard and its range has no records yet, this call starts the load.
         """
         shard = self._shards.get(number)
         if shard is not None:
@@ -75,7 +80,10 @@ class ShardManager:
         term = self._term_of.get(number)
         if term is None:
             return ErrorCode.not_coordinator
-        term.want(number)
+        if term.is_serving:
+            shard = self._shards[number] = term.shard(number)
+            return shard
+        term.start_loading()
         return ErrorCode.coordinator_load_in_progress
 
     def when_found(self, number: int, done: Found) -> None:
@@ -96,12 +104,12 @@ class ShardManager:
     @property
     def is_loading(self) -> bool:
         """Whether this node leads a shard that does not serve yet although it has records or was asked for."""
-        return any(term.loading for term in self._terms.values())
+        return any(term.is_loading for term in self._terms.values())
 
     @property
     def has_loaded_readable(self) -> bool:
         """Like `not is_loading`, but without the shards whose logs cannot be read."""
-        return all(term.loading == term.unreadable for term in self._terms.values())
+        return all(term.is_unreadable or not term.is_loading for term in self._terms.values())
 
     @property
     def all_have_leaders(self) -> bool:
@@ -118,8 +126,10 @@ class ShardManager:
         return number in self._term_of
 
     def begin_confirmation(self, number: int) -> Confirmation:
-        """`ShardJournal.begin_confirmation` of a shard that serves here."""
-        return self._term_of[number].stores[number].journal.begin_confirmation()
+        """`RangeJournal.begin_confirmation` of a shard that serves here."""
+        journal = self._term_of[number].journal
+        assert journal is not None
+        return journal.begin_confirmation()
 
     # Events from the node.
 
@@ -131,7 +141,9 @@ class ShardManager:
     def forget_topic(self, name: str) -> None:
         """Remove the partitions of a deleted topic from all transactions."""
         for shard in self:
-            shard.forget_topic(name)
+            shard.offsets.pending.wake_all()
+        for coordinator in self.coordinators():
+            coordinator.forget_topic(name)
 
     # Events from the replicas. They ignore ranges that hold no shards.
 
@@ -153,7 +165,12 @@ class ShardManager:
             if before.numbers[0] <= record.last and record.first <= before.numbers[-1]:
                 self._end(other)
         term = self._terms[group] = RangeTerm(
-            self._scheduler, group, range_, self._host, self._on_serving, partial(self._step_down, group)
+            self._scheduler,
+            range_,
+            range(record.first, record.last + 1),
+            self._host,
+            self._on_serving,
+            self._step_down,
         )
         self._term_of |= dict.fromkeys(term.numbers, term)
 
@@ -169,21 +186,23 @@ class ShardManager:
 
     def _trim(self, group: int) -> None:
         self.opened(group)
-        if group in self._terms:
-            self._terms[group].trimmer.sealed()
+        term = self._terms.get(group)
+        if term is not None and term.trimmer is not None:
+            term.trimmer.sealed()
 
-    def _on_serving(self, shard: CoordinatorShard) -> None:
-        self._shards[shard.number] = shard
-        self.open_transactions[shard.number] = shard.coordinator.open.by_deadline
-        shard.reconfigure()  # the settings may have changed during the load
-        self._notify(shard.number)
+    def _on_serving(self, term: RangeTerm) -> None:
+        self._shards |= term.shards
+        self.open_transactions[term.group.number] = term.coordinator.table.by_deadline
+        for shard in term.shards.values():
+            shard.reconfigure()  # the settings may have changed during the load
+        for number in term.numbers:
+            self._notify(number)
 
-    def _step_down(self, group: int, term: RangeTerm) -> None:
+    def _step_down(self, term: RangeTerm) -> None:
         """Give up a range that has lost a record or needs new txn_seqs. Its shards are loaded again in a later term."""
-        if self._terms.get(group) is term:
-            self._end(group)
-            if term.range.group is not None:
-                term.range.group.step_down(term.term)
+        if self._terms.get(term.group.number) is term:
+            self._end(term.group.number)
+            term.group.step_down(term.term)
 
     def _end(self, group: int) -> None:
         term = self._terms.pop(group, None)
@@ -192,8 +211,8 @@ class ShardManager:
         for number in term.numbers:
             del self._term_of[number]
             self._shards.pop(number, None)
-            self.open_transactions.pop(number, None)
             self._notify(number)
+        self.open_transactions.pop(group, None)
         self.on_ended(term.numbers)
         term.end()
 
@@ -202,8 +221,9 @@ class ShardManager:
     def flush(self) -> None:
         """Commit the batches that no request waits for, so that the next leader need not redo their work."""
         for term in self._terms.values():
-            for store in term.stores.values():
-                store.journal.flush_now()
+            if term.journal is not None:
+                term.journal.flush_now()
+                term.journal.step()
 
     async def write_out(self) -> None:
         """Return when all batches are in this node's logs, where closing the replicas flushes them."""

@@ -16,12 +16,13 @@ from broker.peers.transactions import Ack, Refused
 from raftish.net.rpc import Respond
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.core.identities import MAX_NAME_BYTES, Reply, unavailable, wrong_producer
+from txn.core.identities import MAX_NAME_BYTES, unavailable, wrong_producer
 from txn.core.stats import TransactionStats
 from txn.keys import TxnKey
 from txn.messages import Scope, SendToCoordinator
 from txn.participant.participant import Participant, Producer, Writer
 from txn.store import InvalidOperation, MetaStore, StoreFailed
+from txn.transaction import Reply
 from wire.errors import ErrorCode, KafkaError
 
 SETTLE_MS: Final = 2_000

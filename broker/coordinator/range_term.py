@@ -1,46 +1,47 @@
 """The coordinator shards of one range, during one term of this node as the range's leader.
 
-Shards that have records are loaded as soon as the leader has committed in its term, because their transactions may time
-out. The others are created on first use. A shard is loaded at most once per term, since its transaction ids contain the
+A range that has records is loaded as soon as its leader has committed in its term, because its transactions may time
+out. An unused range is loaded by its first request. That happens at most once per term, since each txn_seq contains the
 term. See docs/design.md, "Coordinator shards".
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Final, Protocol, TypeVar
 
-from broker.coordinator import shard_log
-from broker.coordinator.journal import LOADED_LSN, ShardJournal
+from broker.coordinator import configs, shard_log
+from broker.coordinator.journal import RangeJournal
+from broker.coordinator.services import NodeServices
 from broker.coordinator.shard import CoordinatorShard
-from broker.coordinator.trimming import LoadedStore, Trimmer
+from broker.coordinator.trimming import Trimmer
 from broker.replicas.raft.range_group import RangeGroup
 from broker.replicas.raft.term_tasks import TermTasks
-from raftish.tasks import Signal, completion, next_iteration, sleep
+from raftish.tasks import completion, next_iteration, sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import MAX_LOADS, ColdRead
-from txn.store import MetaStore, Options, Record, StoreFailed
-from txn.store.core.state import State
+from txn.coordinator.coordinator import Coordinator
+from txn.coordinator.load import load
+from txn.core.node import Node
+from txn.core.replay import Replay
+from txn.store import StoreFailed
 from wire.errors import KafkaError
 
 log = logging.getLogger("sealog")
 
-POLL_MS: Final = 1
 RELOAD_MS: Final = 5_000
-"""When a shard whose log could not be read is tried again."""
+"""When a range whose log could not be read is tried again."""
 
-_OPTIONS: Final = Options()
 T = TypeVar("T")
 
 
 class ShardHost(Protocol):
     """What loading a shard needs from its node."""
 
-    def make_shard(
-        self, store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
-    ) -> CoordinatorShard: ...
+    services: NodeServices
 
     def loss_term(self, group: int, shard: int) -> int:
         """Return the loss term of a shard in a Raft group that this node leads."""
@@ -51,123 +52,109 @@ class ShardHost(Protocol):
     async def await_metadata(self, index: int) -> None:
         """Return when this node knows all that a node knew at the given metadata index."""
 
+    async def await_change(self) -> None:
+        """Return when a replica of this node may have committed in its term."""
+
     def on_load_ended(self) -> None:
-        """Called when a shard begins to serve or turns out to be unreadable."""
+        """Called when a range begins to serve or turns out to be unreadable."""
 
 
 class RangeTerm:
-    """Loads and owns the shards of Raft group `group`, until `end`.
+    """Loads and owns the shards `numbers` of a range, until `end`.
 
     Args:
-        on_serving: Called with each shard when its load is committed.
-        on_broken: Must end the Raft term. Called as `ShardJournal` describes, and before a shard's txn_seqs run out.
+        on_serving: Called when the load is committed.
+        on_broken: Must end the Raft term. Called as `RangeJournal` describes, and before the txn_seqs run out.
 
     Attributes:
-        stores: The loaded shards by number, including those that do not serve yet.
-        loading: The shards that have records or were asked for, and do not serve yet.
-        unreadable: Those of `loading` whose log could not be read.
+        shards: The shards that have records in their stores or were asked for, and always the first.
+        is_loading: Whether the range has records or was asked for, and does not serve yet.
+        is_unreadable: Whether the last attempt to read its log has failed.
     """
+
+    coordinator: Coordinator
 
     def __init__(
         self,
         scheduler: Scheduler,
-        group: int,
         range_: RangeGroup,
+        numbers: range,
         host: ShardHost,
-        on_serving: Callable[[CoordinatorShard], None],
+        on_serving: Callable[[RangeTerm], None],
         on_broken: Callable[[RangeTerm], None],
     ) -> None:
         assert range_.group is not None
-        assert range_.group.raft.leadership is not None
-        self._raft = range_.group.raft
-        self._leadership = range_.group.raft.leadership
-        self.range = range_
-        self.replica = replica = range_.replica
-        self.term = replica.term
-        self.numbers = range(replica.first, replica.last + 1)
-        self.stores: dict[int, LoadedStore] = {}
-        self.loading = {number for number in self.numbers if replica.partition(number).end_offset}
-        self.unreadable: set[int] = set()
+        self.group = range_.group
+        self.replica = range_.replica
+        self.term = self.replica.term
+        self.numbers = numbers
+        self.shards: dict[int, CoordinatorShard] = {}
+        self.journal: RangeJournal | None = None
+        self.trimmer: Trimmer | None = None
+        self.is_loading = self.is_unreadable = self.is_serving = False
+        self._range = range_
+        self._leadership = self.group.raft.leadership
         self._scheduler = scheduler
-        self._group = group
         self._host = host
         self._on_serving = on_serving
         self._on_broken = partial(on_broken, self)
-        self._shards: list[CoordinatorShard] = []
-        self._queue = sorted(self.loading)
-        self._queued = Signal()
         self._tasks = TermTasks(scheduler)
-        self.trimmer = Trimmer(self._tasks, self.stores.values)
-        self._tasks.call_soon(lambda: self._tasks.spawn(self._run()))
+        self._loss_term = 0
+        if self.replica.partition(shard_log.PARTITION).end_offset:
+            self.start_loading()
 
     @property
     def is_current(self) -> bool:
         """Whether this node still leads the range in this term."""
-        return self._raft.leadership is self._leadership
+        return self.group.raft.leadership is self._leadership
 
-    def want(self, number: int) -> None:
-        """Load or create a shard that does not serve yet, before the others."""
-        if number in self._queue:
-            self._queue.remove(number)
-            self._queue.insert(0, number)
-        elif number not in self.loading:
-            self.loading.add(number)
-            self._enqueue(number)
+    def start_loading(self) -> None:
+        if not (self.is_loading or self.is_serving):
+            self.is_loading = True
+            self._tasks.call_soon(lambda: self._tasks.spawn(self._run()))
 
-    def _enqueue(self, number: int) -> None:
-        self._queue.insert(0, number)
-        self._tasks.call_soon(self._queued.notify)
+    def shard(self, number: int) -> CoordinatorShard:
+        """Return a shard of the loaded range, and create it on first use."""
+        if number not in self.shards:
+            self.shards[number] = CoordinatorShard(
+                self.coordinator, number, self._loss_term, self._tasks, self._host.services
+            )
+        return self.shards[number]
 
     # fault point: shard.await-own-commit
     async def _await_own_commit(self) -> None:
         """Only then does the committed log have everything that earlier leaders have acknowledged."""
-        while not self.range.has_committed_in_term:
-            await sleep(self._tasks, POLL_MS)
+        while not self._range.has_committed_in_term:
+            await self._host.await_change()
 
     async def _run(self) -> None:
         await self._await_own_commit()
-        while not self.replica.is_retired:
-            if not self._queue:
-                await self._queued.wait()
-                continue
-            number = self._queue.pop(0)
+        while True:
             try:
-                store = await self._load(number)
+                marks = await self._read(partial(shard_log.last_marks, self.replica))
+                found = await self._replay(marks.log_start)
+                break
             except KafkaError as error:
-                log.error("cannot load coordinator shard %d: %s", number, error)
-                self.unreadable.add(number)
+                log.error(
+                    "cannot load coordinator shards %d-%d: %s", self.numbers[0], self.numbers[-1], error
+                )
+                self.is_unreadable = True
                 self._host.on_load_ended()
-                self._tasks.call_later(RELOAD_MS, self._enqueue, number)
-                continue
-            self.unreadable.discard(number)
-            while not (store.takes() and self.is_current and self._start(number, store)):
-                await sleep(self._tasks, POLL_MS)
-
-    async def _load(self, number: int) -> MetaStore:
-        """Replay a shard's log. Raises KafkaError if it cannot be read."""
-        marks = await self._read(partial(shard_log.last_marks, self.replica, number))
-        replay = shard_log.ShardReplay(self.replica, number, marks.log_start)
-        while not replay.is_done:
-            await self._read(replay.step)
+                await sleep(self._tasks, RELOAD_MS)
+        self.is_unreadable = False
         # A coordinator takes a topic that it does not know for deleted.
         await self._host.await_metadata(marks.metadata_index)
-        state = State(
-            max_key_bytes=_OPTIONS.max_key_bytes,
-            records={key: Record(value, LOADED_LSN) for key, value in replay.values.items()},
-            lsn=LOADED_LSN,
-        )
-        journal = ShardJournal(
-            self._scheduler,
-            self._raft,
-            self._leadership,
-            self.replica,
-            number,
-            marks.log_start,
-            self._host.metadata_index,
-            self._on_broken,
-        )
-        self.stores[number] = LoadedStore(state, journal)
-        return MetaStore(_OPTIONS, state, journal)
+        if self.is_current:
+            with contextlib.suppress(StoreFailed):  # The term is ending.
+                await self._start(found, marks.log_start)
+
+    async def _replay(self, offset: int) -> Replay:
+        found = Replay(self.numbers)
+        while offset < self.replica.partition(shard_log.PARTITION).high_watermark:
+            for batch in await self._read(partial(shard_log.read, self.replica, offset)):
+                found.apply(shard_log.changes(batch.data))
+                offset = batch.last_offset + 1
+        return found
 
     async def _read(self, read: Callable[..., T]) -> T:
         """Call `read` in an event-loop iteration of its own, after a thread has loaded what is not in the cache."""
@@ -179,29 +166,37 @@ class RangeTerm:
                 await completion(cold.load)
         return read()
 
-    def _start(self, number: int, store: MetaStore) -> bool:
-        """Returns False if the store refuses one of the load's batches. As after a crash, the load can be repeated."""
-        loss_term = self._host.loss_term(self._group, number)
-        try:
-            shard = self._host.make_shard(store, number, self.term, loss_term, self._tasks)
-        except StoreFailed:
-            return False
-        shard.coordinator.open.end_term = partial(self._scheduler.call_soon, self._on_broken)
-        self._shards.append(shard)
-
-        def committed(error: Exception | None) -> None:
-            if error is None and not self._tasks.is_over:
-                self.loading.discard(number)
-                self._on_serving(shard)
-                self._host.on_load_ended()
-
-        store.when_durable(shard.loaded_lsn, committed)
-        return True
+    async def _start(self, found: Replay, log_start: int) -> None:
+        host, services = self._host, self._host.services
+        # Shard ranges are never merged, so all shards of one have the same loss term.
+        self._loss_term = host.loss_term(self.group.number, self.numbers[0])
+        journal = RangeJournal(self._scheduler, self._range, log_start, host.metadata_index, self._on_broken)
+        config = configs.transaction_config(services.settings.current)
+        node = Node(
+            config, services.routes, services.totals, services.producer_ids, services.stats, services.shard_of
+        )
+        coordinator = Coordinator(journal, self._tasks, node, self.numbers, self.term)
+        coordinator.table.end_term = partial(self._scheduler.call_soon, self._on_broken)
+        self.journal, self.coordinator = journal, coordinator
+        for number, values in found.stores.items():
+            coordinator.stores.load(number, values)
+            self.shard(number)
+            await next_iteration(self._tasks)
+        self.shard(self.numbers[0])
+        joins_may_survive = services.cluster.has_peers or not services.loaded.isdisjoint(self.numbers)
+        services.loaded.update(self.numbers)
+        load(coordinator, found, self._loss_term, joins_may_survive=joins_may_survive)
+        self.trimmer = Trimmer(self._tasks, journal, coordinator.live_records)
+        # The next leader must know the last term that served.
+        await completion(partial(journal.when_durable, journal.lsn))
+        self.is_loading, self.is_serving = False, True
+        self._on_serving(self)
+        host.on_load_ended()
 
     def end(self) -> None:
         """Throw the shards away. Callers that wait for their stores get errors in a later event-loop iteration."""
-        for shard in self._shards:
+        for shard in self.shards.values():
             shard.close()
         self._tasks.end()
-        for store in self.stores.values():
-            store.journal.end()
+        if self.journal is not None:
+            self.journal.end()

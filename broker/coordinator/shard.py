@@ -1,7 +1,7 @@
 """A coordinator shard during one term of its leader: transactions, consumer groups and committed offsets.
 
-All of its state comes from its store, and all of its work runs on a scheduler that ends with the term. The next leader
-builds a new shard from the store.
+The shards of a range share its transaction coordinator and its journal. All their work runs on a scheduler that ends
+with the term.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
-from txn.coordinator.load import load_coordinator
+from txn.coordinator.coordinator import Coordinator
+from txn.core.journal import STALL_RETRY_MS
 from txn.ledger import Charges
-from txn.retry import AGAIN_MS
-from txn.store import MetaStore
 from wire.errors import KafkaError
 
 MEMBER_ID_PREFIX_CHARS = 1_000
@@ -38,25 +37,17 @@ class CoordinatorShard:
 
     def __init__(
         self,
-        store: MetaStore,
+        coordinator: Coordinator,
         number: int,
-        term: int,
         loss_term: int,
         scheduler: TermTasks,
         services: NodeServices,
     ) -> None:
-        """Load the shard. It may serve once `loaded_lsn` is durable.
-
-        Args:
-            term: The term of the Raft group whose log holds `store`.
-            loss_term: `Raft.loss_term` of that group.
-
-        Raises:
-            StoreFailed: This node no longer leads the shard, or the store takes no more writes for now.
-        """
-        self.store = store
+        """Load the shard's consumer groups and offsets from its store. `loss_term` is that of its Raft group."""
+        self.coordinator = coordinator
+        self.store = store = coordinator.stores[number]
         self.number = number
-        self.term = term
+        self.term = term = coordinator.term
         self.scheduler = scheduler
         self.settings = services.settings
         self.topics = services.topics
@@ -64,20 +55,6 @@ class CoordinatorShard:
         self.metadata_barrier = services.metadata_barrier
         self.lacks_deletion = services.lacks_deletion
         self._services = services
-        self.coordinator = load_coordinator(
-            store,
-            scheduler,
-            services.routes,
-            configs.transaction_config(self.config),
-            shard=number,
-            term=term,
-            loss_term=loss_term,
-            totals=services.totals,
-            producer_ids=services.producer_ids,
-            stats=services.stats,
-            joins_may_survive=self.cluster.has_peers or number in services.loaded,
-        )
-        services.loaded.add(number)
         self.sink_offsets = SinkOffsets(
             self.coordinator, scheduler, services.rpc, services.shard_of, services.shard_leader
         )
@@ -94,8 +71,6 @@ class CoordinatorShard:
             send=services.routes.send_to_coordinator,
             stats=services.stats,
         )
-        self.loaded_lsn = store.lsn
-        """Durable before the shard serves a request, so that the next leader knows the last serving term."""
         self._group_timer: Timer | None = None
         self._group_timer_at_ms = 0
         self._load_groups()
@@ -112,7 +87,7 @@ class CoordinatorShard:
     @property
     def is_active_leader(self) -> bool:
         """Whether requests can be served now. They wait during a leadership transfer and while Raft is full."""
-        return self.store.takes()
+        return not self.coordinator.journal.is_stalled
 
     def reconfigure(self) -> None:
         """Apply this node's current settings."""
@@ -136,12 +111,7 @@ class CoordinatorShard:
         def ended(error: KafkaError | None) -> None:
             respond(Ack() if error is None else Refused(error.code, error.message))
 
-        self.coordinator.open.abort_by_administrator(request.key, ended)
-
-    def forget_topic(self, name: str) -> None:
-        """Remove the partitions of a deleted topic from all transactions."""
-        self.coordinator.forget_topic(name)
-        self.offsets.pending.wake_all()
+        self.coordinator.abort_by_administrator(request.key, ended)
 
     # Consumer groups.
 
@@ -185,8 +155,7 @@ class CoordinatorShard:
 
     def _tick_groups(self) -> None:
         if not self.is_active_leader:
-            # The store would refuse the record of a group that becomes empty, and offset expiry needs its time.
-            self._group_timer = self.scheduler.call_later(AGAIN_MS, self._tick_groups)
+            self._group_timer = self.scheduler.call_later(STALL_RETRY_MS, self._tick_groups)
             return
         self._group_timer = None
         self.groups.tick(self.scheduler.monotonic_ms())

@@ -18,8 +18,9 @@ from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import Future, Signal, gather
 from txn.coordinator.coordinator import Coordinator
-from txn.core.identities import Identity, InitRequest
+from txn.core.identities import InitRequest
 from txn.multi_producer.state import OFFSETS_MEMBER, GroupOutcome, OutcomeReply, Winner
+from txn.transaction import Identity
 from wire.errors import ErrorCode, KafkaError
 
 T = TypeVar("T")
@@ -114,7 +115,7 @@ class SinkOffsets:
     ) -> Winner:
         """Run the member's transaction up to its vote. Raises a KafkaError for the client."""
         coordinator, timeout_ms = self._coordinator, init.timeout_ms
-        identity: Identity = await _result(partial(coordinator.init_producer, init))
+        identity: Identity = await _result(partial(coordinator.ids.init_producer, init))
         member = init.name, identity.producer_id, identity.epoch
         try:
             enlist = coordinator.multi_producer.enlist
@@ -124,7 +125,7 @@ class SinkOffsets:
                     self._hold(member, group_id, of_group, init.owner)
                     for group_id, of_group in offsets.items()
                 )
-                await _result(partial(coordinator.ends.end, *member, True, bump=True))
+                await _result(partial(coordinator.end, *member, True, bump=True))
         except KafkaError as error:
             if error.code not in _INTERRUPTED:
                 raise

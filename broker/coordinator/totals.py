@@ -16,16 +16,16 @@ class ShardTotals:
         self._shards = shards
 
     def transactional_ids(self) -> int:
-        return sum(len(shard.coordinator.ids) for shard in self._shards)
+        return sum(len(one.ids) for one in self._shards.coordinators())
 
     def open_transactions(self) -> int:
         return sum(map(len, self._shards.open_transactions.values()))
 
     def open_transactions_of(self, owner: str) -> int:
-        return sum(shard.coordinator.open.by_owner.get(owner, 0) for shard in self._shards)
+        return sum(one.table.by_owner[owner] for one in self._shards.coordinators())
 
     def multi_producer_transactions(self) -> int:
-        return sum(len(shard.coordinator.multi_producer) for shard in self._shards)
+        return sum(len(one.multi_producer) for one in self._shards.coordinators())
 
     def sinks(self) -> int:
-        return sum(shard.coordinator.multi_producer.sink_count() for shard in self._shards)
+        return sum(one.multi_producer.sink_count() for one in self._shards.coordinators())

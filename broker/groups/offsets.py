@@ -23,8 +23,8 @@ from broker.groups.pending_offsets import (
 )
 from txn import keys
 from txn.ledger import Resource
+from txn.records import TopicPartition
 from txn.store import Delete, LimitExceeded, MetaStore, Op, Options, Record
-from txn.transaction import TopicPartition
 
 _MAX_KEY_BYTES: Final = Options().max_key_bytes
 _PAGE_KEYS: Final = 500

@@ -180,26 +180,29 @@ class PendingOffsets:
     def loss_term(self) -> int:
         return self._loss_term
 
-    def vote(self, key: TxnKey, joined: Scope) -> int | None:
-        term, loss_term = self._votes.get(key, (-1, 0))
-        return loss_term if term >= joined.term else None
+    def votes(self, transactions: list[TxnKey], joined: Scope, /) -> list[int | None]:
+        votes = (self._votes.get(key, (-1, 0)) for key in transactions)
+        return [loss_term if term >= joined.term else None for term, loss_term in votes]
 
     # fault point: pending-offsets.prepare
-    def prepare(self, key: TxnKey, done: Written) -> None:
+    def prepare(self, transactions: list[TxnKey], done: Written, /) -> None:
         # A vote of an earlier term is replaced only if the transaction has joined again since, which voids it.
         vote = self._term, self.loss_term()
+        paths = {key: keys.vote(key) for key in transactions}
         try:
-            lsn = self._store.apply([Put(keys.vote(key), list(vote))]).lsn
+            lsn = self._store.apply([Put(path, list(vote)) for path in paths.values()]).lsn
         except StoreFailed as failure:
             self._scheduler.call_soon(done, failure)
             return
-        self._closed.add(key)
-        self._wake(key)
+        self._closed.update(transactions)
+        for key in transactions:
+            self._wake(key)
 
         def durable(error: Exception | None) -> None:
-            if error is None and self._store.get(keys.vote(key)) is not None:
-                self._votes[key] = vote
-                self._closed.add(key)  # again, in case an earlier outcome was committed meanwhile
+            for key, path in paths.items():
+                if error is None and self._store.get(path) is not None:
+                    self._votes[key] = vote
+                    self._closed.add(key)  # again, in case an earlier outcome was committed meanwhile
             done(error)
 
         self._store.when_durable(lsn, durable)
@@ -207,10 +210,11 @@ class PendingOffsets:
     def is_closed(self, key: TxnKey) -> bool:
         return key in self._closed
 
-    def show_committed(self, key: TxnKey) -> None:
-        if key in self._by_transaction or key in self._closed:
-            self._committed.setdefault(key, self._scheduler.now_ms())
-            self._wake(key)
+    def show_committed(self, transactions: list[TxnKey], /) -> None:
+        for key in transactions:
+            if key in self._by_transaction or key in self._closed:
+                self._committed.setdefault(key, self._scheduler.now_ms())
+                self._wake(key)
 
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
         resolved = [*committed, *aborted]

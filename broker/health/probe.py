@@ -27,7 +27,8 @@ from storage.io.clock import Scheduler
 from txn import keys
 from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
-from txn.transaction import State, Transaction
+from txn.records import State
+from txn.transaction import Transaction
 from wire.admin.cluster import Node as Member
 from wire.admin.cluster import Range
 
@@ -81,16 +82,14 @@ class Probe:
 
     def open_transactions(self) -> Iterator[Transaction]:
         """The undecided transactions that this node coordinates."""
-        for shard in self._member.shards:
-            found = {*shard.coordinator.open_transactions(), *shard.coordinator.committing}
-            yield from (one for one in found if one.state not in (State.COMMITTED, State.ABORTED))
+        for coordinator in self._member.shards.coordinators():
+            yield from (one for one in coordinator.table if one.state not in (State.COMMITTED, State.ABORTED))
 
     def uncollected_records(self) -> tuple[int, int]:
         """How many transaction records and pending offsets this node's coordinator shards still store."""
-        stores = [shard.store for shard in self._member.shards]
-        return sum(one.count(keys.TXNS) for one in stores), sum(
-            one.count(keys.PENDING_OFFSETS) for one in stores
-        )
+        shards = self._member.shards
+        headers = sum(len(one.table.by_key) for one in shards.coordinators())
+        return headers, sum(one.store.count(keys.PENDING_OFFSETS) for one in shards)
 
     def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
         """(group, topic, partition, offset) for the consumer groups that this node coordinates."""

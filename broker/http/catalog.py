@@ -169,8 +169,8 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
         Metric(
             "transaction_header_writes_total",
             "counter",
-            ("result",),
-            "Header writes that prepare, commit or abort a transaction (PIP-473), by result: `ok` or `failed`.",
+            (),
+            "Changes of header records that prepare or abort a transaction (PIP-473).",
         ),
         Metric(
             "transaction_index_query_seconds",

@@ -184,8 +184,7 @@ class Exporter:
         yield "transactions_open", len(starts)
         yield "transaction_oldest_open_age_seconds", max(now_ms - min(starts, default=now_ms), 0) / 1000
         yield "transaction_operation_records_total", stats.operation_records
-        failed = stats.failed_header_writes
-        yield "transaction_header_writes_total", {("ok",): stats.header_writes - failed, ("failed",): failed}
+        yield "transaction_header_writes_total", stats.header_writes
         yield "transaction_index_query_seconds", stats.index_query_latency
         yield "transaction_uncollected_records", {("header",): headers, ("operation",): operations}
 

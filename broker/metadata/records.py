@@ -102,6 +102,11 @@ class RangeRecord:
         return self.wanted or len(self.founders)
 
     @property
+    def log_span(self) -> tuple[int, int]:
+        """The first and last partition of the range's log. Coordinator shards share one journal, in partition 0."""
+        return (0, 0) if self.holds_shards else (self.first, self.last)
+
+    @property
     def holds_shards(self) -> bool:
         """Whether the partitions are coordinator shards. See `broker.metadata.shards`."""
         return self.topic == SHARDS_TOPIC

@@ -1,7 +1,7 @@
 """Which coordinator shard owns a key, and how the shards are divided into ranges. No I/O.
 
-Shard N is partition N of `SHARDS_TOPIC`. That topic has range records but no topic record, so no client request can
-find it. See docs/design.md, "Coordinator shards".
+The shards are divided into ranges like the partitions of a topic, `SHARDS_TOPIC`. That topic has range records but no
+topic record, so no client request can find it. See docs/design.md, "Coordinator shards".
 """
 
 from __future__ import annotations

@@ -166,8 +166,7 @@ def new_range(group: int, record: RangeRecord) -> NewRange:
     return NewRange(
         directory(group),
         record.id,
-        record.first,
-        record.last,
+        *record.log_span,
         first_segment(group),
         record.created_ms,
         record.members,

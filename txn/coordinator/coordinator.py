@@ -1,132 +1,228 @@
-"""Assembles the transaction coordinator from its parts.
+"""The transaction coordinator of a range of shards: its parts, and the requests that end transactions. No I/O.
 
 It serves transactions v1 (partitions and offsets are added explicitly, and the epoch stays the same) and
-transactions v2 (KIP-890: a write adds its partition, and every EndTxn bumps the epoch). It does no I/O of its own;
-durability comes from the injected store, and participants are reached through the injected routes.
-
-    admission            adds partitions and consumer groups to transactions (`verification`)
-    receive              the messages of participants (`joins`, `txn.core.commit_protocol`)
-    open                 begins transactions and enforces deadlines (`open_transactions`)
-    ends                 EndTxn (`end_txn`)
-    init_producer        InitProducerId (`identities`)
-    multi_producer       multi-producer transactions (`txn.multi_producer`)
-    id_expiry            expires idle transactional ids (`id_expiry`)
+transactions v2 (KIP-890: a write adds its partition, and every EndTxn bumps the epoch). A request changes the state in
+memory and adds the same change to the journal. See docs/design.md, "Commit protocol".
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from functools import partial
 
 from storage.io.clock import Scheduler
-from txn import keys
-from txn.coordinator.end_txn import EndTxnHandler
-from txn.coordinator.id_expiry import IdExpiry
-from txn.coordinator.joins import Joins
-from txn.coordinator.open_transactions import OpenTransactions
-from txn.coordinator.verification import Verification
+from txn.coordinator.admission import Admission
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.identities import Identities, IdentityReply, InitRequest
-from txn.core.node import NodeTotals, ProducerIdSource, TxnConfig
+from txn.core.identities import Identities
+from txn.core.journal import Journal, ShardStores, unless_failed
+from txn.core.node import Node
+from txn.core.table import TransactionTable
+from txn.keys import TxnKey
 from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator, Vote
-from txn.multi_producer.sink_expiry import SinkExpiry
-from txn.multi_producer.state import MultiProducerTransaction
 from txn.multi_producer.transactions import MultiProducerTransactions
-from txn.store import MetaStore
-from txn.transaction import Transaction, TransactionalId
+from txn.records import Change, LastEnd, Loaded, StoreBatch
+from txn.transaction import ABORTED, OPEN, AbortCause, IdentityReply, Reply, TransactionalId
+from wire.errors import ErrorCode, KafkaError
 
 
 class Coordinator:
-    """The transaction coordinator of one shard for one term, built by `txn.coordinator.load.load_coordinator`."""
+    """Coordinates the transactional ids of `shards` for one term. `txn.coordinator.load` fills it.
 
-    def __init__(
-        self,
-        store: MetaStore,
-        scheduler: Scheduler,
-        ending: CommitProtocol,
-        config: TxnConfig,
-        *,
-        shard: int,
-        term: int,
-        fence_term: int,
-        new_epoch_term: int,
-        totals: NodeTotals,
-        producer_ids: ProducerIdSource,
-    ) -> None:
-        self.ids = Identities(
-            store,
-            scheduler,
-            term=term,
-            fence_term=fence_term,
-            new_epoch_term=new_epoch_term,
-            config=config,
-            totals=totals,
-            producer_ids=producer_ids,
-        )
-        self.ending = ending
-        self.committing = ending.committing
-        self.ids.fence = ending.fence
-        seqs = keys.seqs_of_term(shard, term)
-        self.open = OpenTransactions(store, scheduler, self.ids, ending, config, seqs=seqs, totals=totals)
+    Each `reply` is called at most once, and is not called if the term ends first.
+
+    Attributes:
+        stores: The other records of the shards.
+        table: The transactions' header records.
+        protocol: Commits, aborts and resolves transactions.
+        ids: InitProducerId and the expiry of transactional ids.
+        admission: AddPartitionsToTxn, AddOffsetsToTxn and Join.
+        multi_producer: Multi-producer transactions.
+    """
+
+    def __init__(self, journal: Journal, scheduler: Scheduler, node: Node, shards: range, term: int) -> None:
+        self.journal = journal
+        self.scheduler = scheduler
+        self.shards = shards
+        self.term = term
+        self.stores = ShardStores(journal, node.shard_of)
+        self.table = TransactionTable(journal, scheduler, node, shards, term)
+        self.protocol = CommitProtocol(journal, scheduler, node, self.table)
+        self.ids = Identities(journal, scheduler, node, self.protocol)
+        self.admission = Admission(journal, self.ids, self.table, node.config.max_partitions_per_transaction)
         self.multi_producer = MultiProducerTransactions(
-            store,
-            scheduler,
-            self.ids,
-            ending,
-            config=config,
-            totals=totals,
-            begin=self.open.begin,
-            postpone=self.open.postpone,
-            abort_open=self.open.abort,
+            journal, scheduler, node, self.stores, self.table, self.protocol, self.ids
         )
-        self.open.forget_member = self.multi_producer.forget_member
-        self.admission = Verification(
-            store, self.ids, self.open, max_partitions=config.max_partitions_per_transaction
-        )
-        self._joins = Joins(store, scheduler, self.open, self.admission)
-        self.ends = EndTxnHandler(self.ids, self.open, ending, self.multi_producer)
-        self.id_expiry = IdExpiry(store, self.ids, self.multi_producer.undecided)
-        self.sink_expiry = SinkExpiry(store, self.multi_producer.undecided_sinks)
 
-    def restore(
-        self, ids: Iterable[TransactionalId], groups: Iterable[MultiProducerTransaction] = ()
-    ) -> None:
-        """Load the recovered transactional ids, their open transactions and the multi-producer transactions."""
-        self.ids.restore(ids)
-        self.multi_producer.restore(groups)
-        self.open.restore()
+    def get(self, transactional_id: str) -> TransactionalId | None:
+        return self.ids.by_name.get(transactional_id)
 
     def receive(self, message: ToCoordinator, reply: SendToParticipant) -> None:
         """Handle a participant's message. `reply` sends to the node that it came from."""
-        if type(message) is Join:
-            self._joins.on_join(message, reply)
-        elif type(message) is Vote:
-            self.ending.votes.on_vote(message)
+        if type(message) is Vote:
+            self.protocol.on_vote(message)
         elif type(message) is Resolved:
-            self.ending.resolution.on_resolved(message)
+            self.protocol.on_resolved(message)
+        elif self.journal.is_stalled:
+            return  # The participant repeats its request.
+        elif type(message) is Join:
+            self.admission.on_join(message, reply)
         elif type(message) is Query:
-            self.ending.on_query(message, reply)
+            self.protocol.on_query(message, reply)
 
-    def get(self, transactional_id: str) -> TransactionalId | None:
-        return self.ids.get(transactional_id)
+    # EndTxn.
 
-    def transactional_ids(self) -> Iterator[TransactionalId]:
-        """Iterate over all transactional ids."""
-        return iter(self.ids)
+    def end(
+        self, name: str, producer_id: int, epoch: int, commit: bool, reply: IdentityReply, *, bump: bool
+    ) -> None:
+        """Commit or abort the producer's transaction. A retry gets the recorded outcome (T5).
 
-    def open_transactions(self) -> Iterator[Transaction]:
-        """Yield the open transactions and the members of undecided multi-producer transactions."""
-        yield from self.open
-        for group in self.multi_producer:
-            yield from group.members.values()
+        Every reply follows a commit or a barrier of the journal, so it needs no other proof of leadership (C5).
 
-    def init_producer(self, request: InitRequest, reply: IdentityReply) -> None:
-        """Handle InitProducerId; see `Identities.init_producer`."""
-        self.ids.init_producer(request, self.open.abort, reply)
+        Args:
+            name: The transactional id.
+            bump: Whether to bump the epoch and return the new one (EndTxn v5, KIP-890).
+
+        Errors: INVALID_PRODUCER_ID_MAPPING, PRODUCER_FENCED, INVALID_TXN_STATE, TRANSACTION_ABORTABLE, and
+        COORDINATOR_LOAD_IN_PROGRESS for a commit that may have overtaken its records.
+        """
+        held = self.ids.by_name.get(name)
+        if held is not None and held.busy:
+            held.waiting.append(partial(self.end, name, producer_id, epoch, commit, reply, bump=bump))
+            return
+        try:
+            if held is not None and held.open is None and _is_retry(held, producer_id, epoch, commit, bump):
+                self._answer_retry(held, reply)
+                return
+            held = self.ids.holder(name, producer_id, epoch, aborting=not commit)
+            transaction = held.open
+            if transaction is None:
+                _check_ends_nothing(held, commit, bump)
+            elif commit and transaction.membership is not None:
+                self.multi_producer.check_vote(transaction)
+        except KafkaError as refused:
+            self.journal.when_replicated(unless_failed(reply, refused.with_traceback(None)))
+            return
+        held.last_end, held.used_ms = LastEnd(producer_id, epoch, commit), self.scheduler.now_ms()
+        if bump:
+            held.bump()
+        else:
+            held.lost = held.needs_new_epoch
+        if transaction is None:
+            self.ids.store_and_answer(held, reply)
+        elif commit:
+            self.protocol.commit(transaction, held, reply)
+        else:
+            self.protocol.abort(transaction, held, AbortCause.CLIENT, reply)
+
+    # fault point: coordinator.answer-retry
+    def _answer_retry(self, held: TransactionalId, reply: IdentityReply) -> None:
+        # Writing the record again shows that no later coordinator has begun another transaction of this epoch.
+        self.ids.store_and_answer(held, reply)
+
+    def abort_by_administrator(self, key: TxnKey, reply: Reply) -> None:
+        """Abort a transaction as if its deadline had passed (WriteTxnMarkers; KIP-664).
+
+        The request may be late or repeated, so it names the transaction: its producer may have begun another.
+
+        Errors: INVALID_TXN_STATE if the transaction has ended, or if only its votes can decide it (T3).
+        """
+        transaction = self.table.by_key.get(key)
+        if transaction is None or (held := transaction.holder) is None:
+            reply(KafkaError(ErrorCode.invalid_txn_state, f"the transaction of producer {key[0]} has ended"))
+        elif transaction.state is OPEN and held.busy:
+            held.waiting.append(partial(self.abort_by_administrator, key, reply))
+        elif transaction.state is ABORTED or self.protocol.may_force_abort(transaction):
+            if transaction.state is not ABORTED:
+                self.protocol.force_abort(transaction, AbortCause.ADMIN)
+            self.table.set_deadline(transaction, min(transaction.deadline_ms, self.scheduler.now_ms()))
+            self.journal.add(transaction.header())
+            held.waiting.append(partial(reply, None))
+        else:
+            why = (
+                "it is durable" if transaction.durable else "an earlier coordinator may have reported success"
+            )
+            message = (
+                f"the commit of {held.name!r} must wait for the votes of its participants, because {why}"
+            )
+            reply(KafkaError(ErrorCode.invalid_txn_state, message))
+
+    # Maintenance.
+
+    def pause(self) -> None:
+        """Decide no commit until `resume`. Everything else goes on, and no transaction is aborted for it."""
+        self.protocol.is_paused = True
+
+    def resume(self) -> None:
+        self.protocol.resume()
+        self.multi_producer.resume()
+
+    def expire_ids(self, before_ms: int) -> bool:
+        """See `Identities.expire_some`."""
+        return self.ids.expire_some(before_ms, self.multi_producer.undecided)
 
     def forget_topic(self, name: str) -> None:
-        """Remove the partitions of a deleted topic from all undecided transactions, which can still commit."""
-        living = [transaction for _, _, transaction in self.open.by_deadline]
-        for group in self.multi_producer:
-            living += group.members.values()
-        for transaction in living:
-            transaction.forget_topic(name)
+        """Remove the partitions of a deleted topic from all transactions, which can still commit."""
+        for transaction in self.table:
+            transaction.partitions = {at: None for at in transaction.partitions if at[0] != name}
+
+    def live_records(self) -> Iterator[Change]:
+        """Yield changes that recreate all records. The state may change between them; each is current when yielded."""
+        yield Loaded(self.term)
+        for held in self.ids:
+            if self.get(held.name) is held:
+                yield held.record()
+        for transaction in self.table:
+            if transaction.key in self.table.by_key:
+                yield transaction.header()
+        for shard, store in self.stores:
+            after = None
+            while found := next(store.scan("", after, 1), None):
+                after = found[0]
+                yield StoreBatch(shard, {after: found[1].value}, [])
+
+
+def _is_retry(held: TransactionalId, producer_id: int, epoch: int, commit: bool, bump: bool) -> bool:
+    """Return whether an EndTxn for an id without a transaction repeats the last one (T5).
+
+    Raises:
+        KafkaError: INVALID_TXN_STATE or PRODUCER_FENCED if the transaction had the opposite outcome, and
+            PRODUCER_FENCED if it is impossible to tell whether this is a retry.
+    """
+    last = held.last_end
+    if last is None or (last.producer_id, last.epoch) != (producer_id, epoch):
+        return False
+    is_current = (producer_id, epoch) == (held.producer_id, held.epoch)
+    if not (bump or is_current):
+        # A timeout fenced the producer. Only transactions v2 can continue from a response to its old epoch.
+        return False
+    if is_current and held.lost:
+        if last.committed and (commit or not held.was_told_to_abort):
+            # Transactions v1 does not change the epoch. This is either a retry of the last commit or the end of
+            # a later transaction that a power cut erased. Confirming a commit would be wrong in the second case
+            # (D2), and confirming an abort in the first, so fence the producer.
+            raise KafkaError(
+                ErrorCode.producer_fenced,
+                f"unflushed writes may have been lost, so it is unknown which transaction {held.name!r} is ending",
+            )
+        return False
+    if last.committed is commit or is_current:
+        return last.committed is commit
+    # A retry repeats the original request, so a commit gets here only after a timeout or an administrator
+    # aborted the transaction. Report PRODUCER_FENCED, from which Kafka Streams recovers (KAFKA-20785).
+    code = ErrorCode.producer_fenced if commit else ErrorCode.invalid_txn_state
+    raise KafkaError(code, f"the transaction of {held.name!r} already ended with the opposite outcome")
+
+
+def _check_ends_nothing(held: TransactionalId, commit: bool, bump: bool) -> None:
+    """Check an EndTxn without an open transaction: no record reached the broker, or a crash lost the transaction.
+
+    Under transactions v2, the first such commit of an epoch gets a retriable error. The Java client's sender
+    checks for in-flight records before it dequeues the next request, so a commit queued in between is sent
+    first, and its records follow only after the response. Any other error would be fatal to that producer.
+    """
+    if commit and bump and held.early_commit_epoch != held.epoch:
+        held.early_commit_epoch = held.epoch
+        message = f"no write of the transaction of {held.name!r} has arrived yet"
+        raise KafkaError(ErrorCode.coordinator_load_in_progress, message)
+    if commit or not (bump or held.lost):
+        raise KafkaError(ErrorCode.invalid_txn_state, f"{held.name!r} has no transaction to end")

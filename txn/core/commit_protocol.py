@@ -1,247 +1,368 @@
-"""The coordinator's side of the commit and the abort of a transaction. See docs/design.md, "Commit protocol".
+"""The coordinator's side of commit, abort and resolution. No I/O. See docs/design.md, "Commit protocol".
 
-A commit writes the PREPARING record, which lists the participants and the terms in which they joined, and sends Prepare
-to all of them at the same time. The transaction is committed as soon as that record is committed and all have voted yes
-(T1). A commit therefore takes one flush delay for any number of partitions.
+A commit passes through lists, and each stage handles all transactions that have reached it:
+
+1. `commit` adds the PREPARING change to the journal.
+2. `_prepare` sends Prepare to the participants while the journal flushes, so both take one flush delay together.
+3. `_decide` commits the transactions whose record is durable and whose participants have all voted yes (T1), and
+   answers their clients. If the COMMITTED change is lost, the next coordinator reaches the same outcome.
+4. `_tick` sends Resolve once the COMMITTED change is durable. A participant forgets its vote then (T4).
+5. The record is deleted when all participants have answered.
+
+An abort goes straight to Resolve.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections import deque
+from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 from storage.io.clock import Scheduler
 from storage.io.histogram import stopwatch
-from txn import keys
-from txn.core.identities import unavailable
-from txn.core.resolution import Resolution
-from txn.core.routes import Routes
-from txn.core.stats import TransactionStats
-from txn.core.votes import Votes
-from txn.messages import Query, SendToParticipant, Status
-from txn.retry import Ops, apply_with_retry
-from txn.store import MetaStore, Op, Put, StoreFailed
-from txn.transaction import AbortCause, State, Transaction
+from txn.core.fanout import LOST, Fanout, by_participant
+from txn.core.journal import Journal, unless_failed
+from txn.core.node import Node
+from txn.core.table import TransactionTable
+from txn.messages import (
+    MAX_DEFERRED_PERIODS,
+    RETRY_MS,
+    Committed,
+    Prepare,
+    Query,
+    Resolve,
+    Resolved,
+    Scope,
+    SendToParticipant,
+    Status,
+    Vote,
+)
+from txn.records import Change, State, Waived
+from txn.transaction import (
+    ABORTED,
+    COMMITTED,
+    OPEN,
+    PREPARED,
+    PREPARING,
+    AbortCause,
+    Identity,
+    IdentityReply,
+    Transaction,
+    TransactionalId,
+    may_have_lost,
+    move,
+)
 from wire.errors import ErrorCode, KafkaError
 
-Done = Callable[[KafkaError | None], None]
-"""Called once: with None when the outcome is durable, or with the error for the client."""
-RefusedOps = Callable[[], Sequence[Op]]
-"""Returns the store operations that correct the transactional id's record if a commit ends in an abort."""
+ABORT_RETRY_PERIODS: Final = 2
+"""Each repeated Resolve of an abort costs its participant a flush."""
+COMMIT_RETRY_PERIODS: Final = MAX_DEFERRED_PERIODS + 1
+"""A participant defers the Outcomes entry of a commit, and its flush."""
 
 
 class CommitProtocol:
-    """Commits or aborts the transactions of one shard, and tells their participants."""
+    """Commits or aborts transactions, and tells their participants.
 
-    def __init__(
-        self,
-        store: MetaStore,
-        scheduler: Scheduler,
-        routes: Routes,
-        shard: int,
-        stats: TransactionStats | None = None,
-    ) -> None:
-        self.stats = stats or TransactionStats()
-        self.committing: set[Transaction] = set()
-        """Transactions between the start of their commit and their outcome."""
-        self.votes = Votes(store, scheduler, routes)
-        self.resolution = Resolution(store, scheduler, routes, shard, self.votes.is_waiting)
-        self._store = store
+    A transaction ends when its `Transaction.reply` is called. Its id is busy from `commit` or `abort` until then.
+
+    Attributes:
+        on_abort: Called with each transaction that is being aborted.
+    """
+
+    def __init__(self, journal: Journal, scheduler: Scheduler, node: Node, table: TransactionTable) -> None:
+        self.on_abort: Callable[[Transaction], None] = lambda _: None
+        self.is_paused = False
+        self._journal = journal
         self._scheduler = scheduler
-        self._in_doubt: set[keys.TxnKey] = set()
-        """Transactions that a client may know as committed, although `resolution` does not have them yet."""
+        self._routes = routes = node.routes
+        self._stats = node.stats
+        self._table = table
+        self._unprepared: list[Transaction] = []
+        self._votes = Fanout(routes, Prepare, 1, self._on_voted, self._on_voter_gone)
+        self._voted: list[Transaction] = []
+        self._unresolved: deque[tuple[int, list[Transaction]]] = deque()
+        """Committed transactions, after the position of their COMMITTED change."""
+        self._commits = Fanout(routes, partial(Resolve, committed=True), COMMIT_RETRY_PERIODS, table.delete)
+        self._aborts = Fanout(
+            routes, partial(Resolve, committed=False), ABORT_RETRY_PERIODS, self._on_aborts_resolved
+        )
+        self._unanswered_aborts: set[Transaction] = set()
+        self._is_ticking = False
+        table.on_deadline = self._on_deadline
 
     # Commit.
 
-    def commit(
-        self, transaction: Transaction, with_ops: Sequence[Op], done: Done, *, refused_ops: RefusedOps
-    ) -> None:
-        """Run the parallel commit.
+    def commit(self, transaction: Transaction, held: TransactionalId, reply: IdentityReply) -> None:
+        """Run the parallel commit of an OPEN transaction. The id's record is stored together with PREPARING.
 
         A member of a multi-producer transaction stops at PREPARED, which makes nothing visible (T10).
 
         Args:
-            with_ops: Written atomically with the PREPARING record, such as the producer's next epoch.
-            done: Gets TRANSACTION_ABORTABLE if a participant may have lost writes, and the transaction was aborted.
-                After COORDINATOR_NOT_AVAILABLE, the next coordinator decides.
-            refused_ops: Written with the ABORTED record if the commit fails. They must undo the success that
-                `with_ops` recorded, or after a crash a retried EndTxn would report a commit that no reader sees.
+            reply: Gets the id's identity. If the transaction is aborted instead, it gets TRANSACTION_ABORTABLE because
+                a participant may have lost writes, or PRODUCER_FENCED because of `force_abort`.
         """
-        transaction.move(State.PREPARING)
-        self.committing.add(transaction)
-        decide = partial(self._decide, transaction, done, refused_ops, stopwatch())
-        batch, earlier = self.resolution.take_records()
-        batch.append(Put(keys.txn(transaction.key), transaction.header()))
-        batch += with_ops
+        held.busy = True
+        transaction.reply, transaction.commit_began_s = reply, stopwatch()
+        transaction.lsn = self._journal.add(move((transaction,), OPEN, PREPARING), held.record())
+        if not self._unprepared:
+            self._journal.in_next_step(self._prepare)
+        self._unprepared.append(transaction)
 
-        def applied(lsn: int) -> None:
-            self.resolution.recorded(earlier, lsn)
-            self.votes.collect(transaction, lsn, decide)
+    def _prepare(self) -> None:
+        transactions, self._unprepared = self._unprepared, []
+        self._stats.header_writes += len(transactions)
+        self._journal.when_durable(transactions[-1].lsn, self._decide)
+        self.collect_votes([one for one in transactions if one.state is PREPARING])
 
-        self._apply(batch, applied, done, lazily=True)
+    def collect_votes(self, transactions: list[Transaction]) -> None:
+        """Send Prepare. An OPEN transaction is only closed to writes by that, and gets its reply (KIP-939)."""
+        self._start_ticking()
+        self._votes.start(transactions)
 
-    def _decide(
-        self,
-        transaction: Transaction,
-        done: Done,
-        refused_ops: RefusedOps,
-        started: float | None,
-        error: KafkaError | None,
-    ) -> None:
-        if error is None:
-            if transaction.membership is not None:
-                transaction.move(State.PREPARED)
+    def on_vote(self, vote: Vote) -> None:
+        if may_have_lost(vote.joined.term, vote.loss_term):
+            for transaction in self._votes.pending(vote.joined, vote.keys):
+                if not transaction.durable:
+                    self._on_voted_no(transaction)
+        self._votes.answer(vote.joined, vote.span, vote.keys)
+
+    def _on_voted_no(self, transaction: Transaction) -> None:
+        if transaction.state is PREPARING:
+            message = "a partition may have lost writes of this transaction, because several replicas failed"
+            transaction.error = KafkaError(ErrorCode.transaction_abortable, message)
+            if transaction.holder is not None:
+                transaction.holder.commit_failed()
+            self.abort(transaction, transaction.holder, AbortCause.WRITE_FAILED, transaction.reply)
+
+    # fault point: commit-protocol.voter-gone
+    def _on_voter_gone(self, transaction: Transaction, joined: Scope, is_lost: bool) -> None:
+        if is_lost:
+            self._on_voted_no(transaction)
+        elif transaction.state is PREPARING:
+            # The decision waits for the waiver, because a later coordinator could still get a no from that range.
+            del transaction.joined[joined.id]
+            transaction.lsn = self._journal.add(Waived(transaction.key, joined.id))
+            self._journal.when_durable(transaction.lsn, self._decide)
+
+    # fault point: commit-protocol.voted
+    def _on_voted(self, transactions: list[Transaction]) -> None:
+        self._voted += transactions
+        self._decide()
+
+    def _decide(self, error: Exception | None = None) -> None:
+        if error is not None or self.is_paused or not self._voted:
+            return
+        durable_lsn = self._journal.durable_lsn
+        voted, self._voted = self._voted, []
+        committed, ended = [], []
+        for transaction in voted:
+            if transaction.lsn > durable_lsn:
+                self._voted.append(transaction)
+            elif transaction.state is not ABORTED:
+                ended.append(transaction)
+                if transaction.state is OPEN:
+                    continue
+                if transaction.membership is None:
+                    committed.append(transaction)
+                else:
+                    move((transaction,), PREPARING, PREPARED)
+        if committed:
+            self.publish(committed, PREPARING)
+        self._end(ended)
+
+    def publish(self, transactions: list[Transaction], expected: State) -> None:
+        """Move transactions whose commit is durably decided to COMMITTED, and show them to their readers."""
+        self._journal.add(move(transactions, expected, COMMITTED))
+        self._stats.committed(transactions, self._scheduler.now_ms())
+        self.resolve_commits(transactions)
+
+    def resolve_commits(self, transactions: list[Transaction]) -> None:
+        """Send Committed now, and Resolve when the journal has become durable up to its present end."""
+        self._unresolved.append((self._journal.lsn, transactions))
+        self._start_ticking()
+        for joined, batch in by_participant(transactions).items():
+            for participant in self._routes.locate(joined) or ():
+                if participant != LOST:
+                    self._routes.send(Committed(participant, list(batch)))
+
+    def _end(self, transactions: list[Transaction]) -> None:
+        """Answer the requests that wait for these transactions, and let their ids go on."""
+        for transaction in transactions:
+            held, reply = transaction.holder, transaction.reply
+            transaction.reply = None
+            if held is None:
+                identity = Identity(*transaction.key[:2])
+            elif transaction.state is OPEN:
+                identity = Identity(held.producer_id, held.epoch, transaction.key[:2])
             else:
-                self.finish_commit(transaction)
-                if started is not None:
-                    self.stats.commit_latency.observe(stopwatch() - started)
-            done(None)
-        elif error.code is ErrorCode.transaction_abortable:
-            transaction.abort_cause = AbortCause.WRITE_FAILED
-            self.abort(transaction, refused_ops(), lambda failure: done(failure or error))
-        else:
-            done(error)
+                identity = Identity(held.producer_id, held.epoch)
+                self._table.detach(transaction, held)
+            if held is not None:
+                held.release()
+            if reply is not None:
+                reply(transaction.error or identity)
 
-    def finish_commit(self, transaction: Transaction, recorded: Callable[[], None] = lambda: None) -> None:
-        """Finish a durably decided commit: make its records and offsets visible.
-
-        Nothing waits for the COMMITTED record. If it is lost, the next coordinator reaches the same outcome (T1).
-
-        Args:
-            recorded: For a member of a multi-producer transaction: called when the store has taken its COMMITTED
-                record, or has failed.
-        """
-        transaction.move(State.COMMITTED)
-        transaction.finalized_ms = self._scheduler.now_ms()
-        if transaction.membership is None:
-            self.resolution.committed(transaction)
-            self._finished(transaction)
-        else:
-            self._record_member(transaction, recorded)
-
-    def _record_member(self, transaction: Transaction, recorded: Callable[[], None]) -> None:
-        """A member's COMMITTED record must precede the deletion of the record that decided it."""
-        self._in_doubt.add(transaction.key)
-        batch = [Put(keys.txn(transaction.key), transaction.header())]
-
-        def applied(lsn: int) -> None:
-            self.resolution.committed(transaction, lsn)
-            self._finished(transaction)
-            recorded()
-
-        self._apply(batch, applied, lambda _: recorded(), lazily=True)
-
-    def _finished(self, transaction: Transaction) -> None:
-        self.committing.discard(transaction)
-        self._in_doubt.discard(transaction.key)
-        self.stats.finished(transaction)
+    def resume(self) -> None:
+        """Clear `is_paused`, during which no transaction becomes COMMITTED or PREPARED by its votes."""
+        self.is_paused = False
+        self._decide()
 
     # Abort.
 
-    def fence(self, transaction: Transaction, done: Done) -> None:
-        """Keep the transaction open, but reject its writes from the time `done` is called (KIP-939)."""
-        self.votes.collect(transaction, self._store.lsn, done)
+    def abort(
+        self,
+        transaction: Transaction,
+        held: TransactionalId | None,
+        cause: AbortCause,
+        reply: IdentityReply | None,
+    ) -> None:
+        """Abort a transaction, and store the record of `held` together with ABORTED.
 
-    def abort(self, transaction: Transaction, with_ops: Sequence[Op], done: Done) -> None:
-        """Abort a transaction. Calls `done` once ABORTED is committed in the shard and in all participants.
-
-        Under transactions v1, the producer's next writes could otherwise join this transaction at a participant.
+        Args:
+            reply: Called when the outcome is committed in the journal and in all participants. Under transactions v1,
+                the producer's next writes could otherwise join this transaction. See also `_stop_waiting`.
         """
-        # A replicated record can only be lost in a way that aborts such a transaction anyway. Its participants are
+        # A replicated change can only be lost in a way that aborts such a transaction anyway. Its participants are
         # therefore told without waiting for the flush, and the abort takes one flush delay.
-        is_final_when_replicated = transaction.state is State.OPEN and not transaction.durable
-        transaction.move(State.ABORTED)
-        transaction.finalized_ms = self._scheduler.now_ms()
-        waiting = 2
+        is_final_when_replicated = transaction.state is OPEN and not transaction.durable
+        self._votes.cancel(transaction)
+        self.on_abort(transaction)
+        transaction.abort_cause, transaction.reply = cause, reply
+        if transaction.holder is not None:
+            transaction.holder.busy = True
+        changes: list[Change] = [move((transaction,), transaction.state, ABORTED)]
+        if held is not None:
+            held.used_ms = self._scheduler.now_ms()
+            changes.append(held.record())
+        transaction.lsn = self._journal.add(*changes)
+        self._stats.header_writes += 1
+        resolve = unless_failed(self.resolve_aborts, [transaction])
+        if is_final_when_replicated:
+            self._journal.flush_now()
+            self._journal.when_replicated(resolve)
+        else:
+            self._journal.when_durable(transaction.lsn, resolve)
 
-        def arrived(error: Exception | None = None) -> None:
-            nonlocal waiting
-            waiting -= 1
-            if error is not None and waiting >= 0:
-                waiting = -1
-                done(unavailable(error))
-            elif not waiting:
-                self._finished(transaction)
-                done(None)
+    @staticmethod
+    def may_force_abort(transaction: Transaction) -> bool:
+        """Return whether the coordinator may abort a transaction without its producer's consent (T3).
 
-        def final(error: Exception | None) -> None:
-            if error is None:
-                self.resolution.aborted(transaction, arrived)
+        It has told nobody that its own undecided commit succeeded, but an earlier coordinator may have. The producer of
+        a durable transaction, such as Flink, may have no other copy of the records.
+        """
+        if transaction.state is PREPARING:
+            return not (transaction.is_inherited or transaction.durable)
+        return transaction.state is OPEN
+
+    def force_abort(self, transaction: Transaction, cause: AbortCause) -> None:
+        """Abort an id's open transaction and fence its producer (T9). `may_force_abort` must allow that."""
+        held = transaction.holder
+        assert held is not None
+        if transaction.state is PREPARING:
+            held.commit_failed()
+        else:
+            held.note_abort()
+        # Under transactions v2, the commit has bumped the epoch already.
+        if transaction.state is OPEN or held.began(transaction):
+            held.bump()
+        message = f"the broker has aborted the transaction of {held.name!r} ({cause})"
+        transaction.error = KafkaError(ErrorCode.producer_fenced, message)
+        self.abort(transaction, held, cause, transaction.reply)
+
+    def _on_deadline(self, transaction: Transaction) -> None:
+        held = transaction.holder
+        if held is not None and transaction.state is OPEN:
+            if held.busy:
+                held.waiting.append(partial(self._on_deadline, transaction))
             else:
-                arrived(error)
+                self.force_abort(transaction, AbortCause.TIMEOUT)
 
-        def applied(lsn: int) -> None:
-            self._store.when_durable(lsn, arrived)
-            if is_final_when_replicated:
-                self._store.when_replicated(final)
-            else:
-                self._store.when_durable(lsn, final)
-
-        self._apply([Put(keys.txn(transaction.key), transaction.header()), *with_ops], applied, done)
-
-    def _apply(self, ops: Ops, applied: Callable[[int], None], failed: Done, *, lazily: bool = False) -> None:
-        """Apply a batch that contains a transaction's header."""
-        self.stats.header_writes += 1
-        apply_with_retry(self._store, self._scheduler, ops, applied, partial(self._failed, failed), lazily)
-
-    def _failed(self, failed: Done, failure: StoreFailed) -> None:
-        self.stats.failed_header_writes += 1
-        failed(unavailable(failure))
-
-    # Transactions of an earlier coordinator.
-
-    def inherit(self, transactions: Iterable[Transaction]) -> None:
-        """Note the loaded transactions that are not open. Each must then be passed to one of the next methods."""
+    def resolve_aborts(self, transactions: list[Transaction]) -> None:
+        """Send Resolve for ABORTED transactions that no later coordinator can commit."""
         for transaction in transactions:
-            if transaction.state is State.PREPARING:
-                self.committing.add(transaction)
-            if transaction.state is not State.PREPARING or transaction.membership is None:
-                self._in_doubt.add(transaction.key)
+            transaction.is_final = True
+        self._unanswered_aborts.update(transactions)
+        self._start_ticking()
+        self._aborts.start(transactions)
 
-    def recover(self, transaction: Transaction, done: Done, *, refused_ops: RefusedOps) -> None:
-        """Decide a PREPARING transaction by sending Prepare again (T3). The arguments are those of `commit`."""
-        decide = partial(self._decide, transaction, done, refused_ops, None)
-        self.votes.collect(transaction, self._store.lsn, decide)
+    def on_resolved(self, message: Resolved) -> None:
+        (self._commits if message.committed else self._aborts).answer(
+            message.joined, message.span, message.keys
+        )
 
-    def recover_committed(self, transaction: Transaction, lsn: int) -> None:
-        """Resolve a transaction whose COMMITTED record is at or before `lsn`."""
-        self._in_doubt.discard(transaction.key)
-        self.resolution.committed(transaction, lsn)
+    def _on_aborts_resolved(self, transactions: list[Transaction]) -> None:
+        self._table.delete(transactions)
+        for transaction in transactions:
+            self._end_abort(transaction)
 
-    def recover_aborted(self, transaction: Transaction, done: Callable[[], None]) -> None:
-        """Resolve a transaction whose ABORTED record is committed, and call `done` when all participants have it."""
-        self._in_doubt.discard(transaction.key)
-        if transaction.abort_cause is AbortCause.RECOVERY:
-            self.stats.finished(transaction)
-        self.resolution.aborted(transaction, done)
+    # fault point: commit-protocol.stop-waiting
+    def _stop_waiting(self, transaction: Transaction) -> None:
+        """End an abort without the participants that do not answer. They still get Resolve when they return."""
+        held = transaction.holder
+        if held is not None and held.began(transaction):
+            held.bump()  # Those participants may still accept writes of this epoch.
+            transaction.lsn = self._journal.add(held.record())
+        self._end_abort(transaction)
+
+    # fault point: commit-protocol.end-abort
+    def _end_abort(self, transaction: Transaction) -> None:
+        if transaction in self._unanswered_aborts:
+            self._unanswered_aborts.remove(transaction)
+            self._stats.aborted(transaction, self._scheduler.now_ms())
+            self._journal.when_durable(transaction.lsn, unless_failed(self._end, [transaction]))
+
+    # Retries and resolution.
+
+    def _start_ticking(self) -> None:
+        if not self._is_ticking:
+            self._is_ticking = True
+            self._scheduler.call_later(RETRY_MS, self._tick)
+
+    def _tick(self) -> None:
+        self._is_ticking = False
+        now_ms = self._scheduler.now_ms()
+        for one in self._votes.retry():
+            if one.deadline_ms <= now_ms and one.unanswered and self.may_force_abort(one):
+                self.force_abort(one, AbortCause.TIMEOUT)
+        for one in self._aborts.retry():
+            if one.deadline_ms <= now_ms and one in self._unanswered_aborts:
+                self._stop_waiting(one)
+        self._commits.retry()
+        # Polled, because waiting for the change would start a flush that the next commit might have to wait for.
+        durable_lsn = self._journal.durable_lsn
+        recorded: list[Transaction] = []
+        while self._unresolved and self._unresolved[0][0] <= durable_lsn:
+            recorded += self._unresolved.popleft()[1]
+        self._commits.start(recorded)
+        if self._unresolved or self._votes.waiting or self._aborts.waiting or self._commits.waiting:
+            self._start_ticking()
 
     # Queries.
 
+    def missing_votes(self, transaction: Transaction) -> list[Scope]:
+        """Return the participants whose votes the transaction waits for."""
+        return [one for one in transaction.joined.values() if self._votes.pending(one, (transaction.key,))]
+
     def on_query(self, query: Query, reply: SendToParticipant) -> None:
         """Answer after a barrier: a later coordinator may have decided, or begun, any of these transactions."""
-
-        def confirmed(error: Exception | None) -> None:
-            if error is None:
-                reply(self.status(query))
-
-        self._store.when_replicated(confirmed)
+        self._journal.when_replicated(lambda error: reply(self.status(query)) if error is None else None)
 
     def status(self, query: Query) -> Status:
-        """Return the state of each transaction in `query`.
-
-        A commit that this coordinator has begun but not finished is reported as undecided, because no client can have
-        seen its outcome.
-        """
+        """Return the state of each transaction in `query`."""
         status = Status(query.participant, query.term, query.number, [], [], [])
         for key in query.keys:
-            is_committed = self.resolution.outcomes.get(key)
-            if is_committed is not None:
-                (status.committed if is_committed else status.aborted).append(key)
-            elif key in self._in_doubt:
-                continue
-            elif self._store.get(keys.txn(key)) is not None:
-                status.undecided.append(key)
-            else:
-                # The record exists from before the first Join is answered until all participants have the outcome.
+            transaction = self._table.by_key.get(key)
+            # The record exists from before the first Join is answered until all participants have the outcome.
+            if transaction is None or transaction.is_final:
                 status.aborted.append(key)
+            elif transaction.state is COMMITTED:
+                status.committed.append(key)
+            elif not self.is_in_doubt(transaction):
+                status.undecided.append(key)
         return status
+
+    @staticmethod
+    def is_in_doubt(transaction: Transaction) -> bool:
+        """Return whether a client may know the transaction as committed, although this coordinator does not."""
+        return transaction.is_inherited and transaction.state is PREPARING and transaction.membership is None

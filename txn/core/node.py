@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
+from txn.core.fanout import Routes
+from txn.core.stats import TransactionStats
 from wire.errors import KafkaError
 
 
@@ -55,3 +57,16 @@ class ProducerIdSource(Protocol):
     def take(self, owner: str) -> int:
         """Return a new id, if `is_available`. Raises KafkaError(POLICY_VIOLATION) at the limit of the principal."""
         ...
+
+
+@dataclass(frozen=True, slots=True)
+class Node:
+    """What the coordinators of one node share."""
+
+    config: TxnConfig
+    routes: Routes
+    totals: NodeTotals
+    producer_ids: ProducerIdSource
+    stats: TransactionStats
+    shard_of: Callable[[str], int]
+    """Returns the shard of a transactional id, a sink or a consumer group."""

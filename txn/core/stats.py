@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from storage.io.histogram import Histogram
-from txn.transaction import AbortCause, State, Transaction
+from storage.io.histogram import Histogram, stopwatch
+from txn.transaction import AbortCause, Transaction
 
 RECENT_COMMITS: Final = 1_000
 RECENT_ABORTS: Final = 200
@@ -29,28 +29,34 @@ class TransactionStats:
         self.operation_records = 0
         """Offsets that transactions have recorded in the shards of consumer groups."""
         self.header_writes = 0
-        """Attempts, including `failed_header_writes`."""
-        self.failed_header_writes = 0
+        """Transitions of header records to PREPARING or ABORTED."""
         self.commit_latency = Histogram()
         self.index_query_latency = Histogram()
         self.recent_commits: deque[Outcome] = deque(maxlen=RECENT_COMMITS)
         self.recent_aborts: deque[Outcome] = deque(maxlen=RECENT_ABORTS)
 
-    def finished(self, transaction: Transaction) -> None:
-        """Count a transaction whose outcome has become visible to readers."""
-        if transaction.state is State.COMMITTED:
-            self.commits += 1
-            recent, cause = self.recent_commits, None
-        else:
-            recent, cause = self.recent_aborts, transaction.abort_cause
-            self.aborts[cause] += 1
-        recent.append(
-            (
-                transaction.transactional_id,
-                transaction.producer_id,
-                transaction.created_ms,
-                transaction.finalized_ms,
-                len(transaction.partitions),
-                cause,
+    def committed(self, transactions: list[Transaction], now_ms: int) -> None:
+        """Count commits that have become visible to readers."""
+        self.commits += len(transactions)
+        now_s = stopwatch()
+        for one in transactions:
+            self.recent_commits.append(
+                (one.transactional_id, one.key[0], one.created_ms, now_ms, len(one.partitions), None)
             )
-        )
+            if not one.is_inherited and one.membership is None:
+                self.commit_latency.observe(now_s - one.commit_began_s)
+
+    def aborted(self, one: Transaction, now_ms: int) -> None:
+        """Count an abort, unless an earlier coordinator decided it."""
+        if one.abort_cause is not None:
+            self.aborts[one.abort_cause] += 1
+            self.recent_aborts.append(
+                (
+                    one.transactional_id,
+                    one.key[0],
+                    one.created_ms,
+                    now_ms,
+                    len(one.partitions),
+                    one.abort_cause,
+                )
+            )

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from txn import keys
+from txn.records import State
 from txn.store import ABSENT
-from txn.transaction import IllegalTransition, State, Transaction
+from txn.transaction import IllegalTransition, Transaction
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -81,6 +82,10 @@ class MultiProducerTransaction:
         if state not in TRANSITIONS[self.state]:
             raise IllegalTransition(f"group {self.sink!r} batch {self.batch}: {self.state} -> {state}")
         self.state = state
+
+    def is_open_for(self, attempt: str) -> bool:
+        """Return whether the batch is undecided and this is its current attempt."""
+        return self.state is GroupState.OPEN and self.attempt == attempt
 
     def resume(self) -> None:
         """Clear `busy` and resume the waiting requests."""

@@ -21,9 +21,10 @@ from functools import partial
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.identities import Identities, Reply, refusals, unavailable
-from txn.core.node import NodeTotals, TxnConfig
-from txn.multi_producer.excluded_members import ExcludedMembers
+from txn.core.identities import Identities, refusals
+from txn.core.journal import STALL_RETRY_MS, Journal, ShardStores, unless_failed
+from txn.core.node import Node
+from txn.core.table import MAX_TIMER_MS, TransactionTable
 from txn.multi_producer.state import (
     OFFSETS_MEMBER,
     GroupOutcome,
@@ -32,42 +33,43 @@ from txn.multi_producer.state import (
     OutcomeReply,
     Winner,
 )
-from txn.retry import AGAIN_MS, apply_with_retry
-from txn.store import Delete, LimitExceeded, MetaStore, Op, Put, StoreFailed
-from txn.transaction import Membership, State, Transaction, TransactionalId
+from txn.records import Membership, State
+from txn.store import Delete, LimitExceeded, Op, Put
+from txn.transaction import AbortCause, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
-MAX_TIMER_MS = 60_000
+SINKS_PER_STEP = 1_000
+"""How many sinks the expiry inspects in one event-loop iteration."""
 
 
 class MultiProducerTransactions:
-    """Coordinates all multi-producer transactions. Each `reply` is called exactly once, synchronously or later."""
+    """Coordinates the multi-producer transactions of one coordinator. Their records are in their shards' stores."""
 
     def __init__(
         self,
-        store: MetaStore,
+        journal: Journal,
         scheduler: Scheduler,
-        identities: Identities,
-        ending: CommitProtocol,
-        *,
-        config: TxnConfig,
-        totals: NodeTotals,
-        begin: Callable[[TransactionalId], Transaction],
-        postpone: Callable[[Transaction, int], None],
-        abort_open: Callable[[TransactionalId, Transaction, Reply], None],
+        node: Node,
+        stores: ShardStores,
+        table: TransactionTable,
+        protocol: CommitProtocol,
+        ids: Identities,
     ) -> None:
-        self._store = store
+        self._journal = journal
         self._scheduler = scheduler
-        self._ids = identities
-        self._ending = ending
-        self._max_groups = config.max_multi_producer_transactions
-        self._max_sinks = config.max_sinks
-        self._max_members = config.max_multi_producer_members
-        self._max_timeout_ms = config.max_multi_producer_timeout_ms
-        self._totals = totals
-        self._begin = begin
-        self._postpone = postpone
-        self._losers = ExcludedMembers(identities, ending, abort_open, freed=self._free)
+        self._stores = stores
+        self._table = table
+        self._protocol = protocol
+        self._ids = ids
+        self._max_groups = node.config.max_multi_producer_transactions
+        self._max_sinks = node.config.max_sinks
+        self._max_members = node.config.max_multi_producer_members
+        self._max_timeout_ms = node.config.max_multi_producer_timeout_ms
+        self._totals = node.totals
+        protocol.on_abort = self._forget_member
+        self._paused_commits: list[Callable[[], None]] = []
+        self._unswept: list[tuple[int, str | None]] = []
+        """The shards whose sinks the expiry has yet to inspect, each with the last key that it has inspected."""
         self._groups: dict[tuple[str, int], MultiProducerTransaction] = {}
         self._timer: Timer | None = None
 
@@ -80,7 +82,7 @@ class MultiProducerTransactions:
 
     def last_done(self, sink: str) -> GroupOutcome | None:
         """Return the outcome of a sink's highest committed batch, or None."""
-        record = self._store.get(keys.sink(sink))
+        record = self._stores.of(sink).get(keys.sink(sink))
         if record is None:
             return None
         value = record.value
@@ -90,34 +92,26 @@ class MultiProducerTransactions:
 
     def sink_count(self) -> int:
         """Return the number of sinks whose last committed batch is remembered."""
-        return self._store.count(keys.SINKS)
+        return sum(store.count(keys.SINKS) for _, store in self._stores)
 
-    def forget_member(self, transaction: Transaction) -> None:
-        """Remove a member that was aborted individually: by its producer, by fencing or by its own timeout."""
+    def _forget_member(self, transaction: Transaction) -> None:
         if transaction.membership is not None:
             group = self._groups.get(transaction.membership[:2])
             if group is not None:
                 group.members.pop(transaction.key, None)
 
-    def may_vote(self, transaction: Transaction) -> bool:
-        """Return whether the transaction is still a member of the current attempt."""
-        assert transaction.membership is not None
-        group = self._groups.get(transaction.membership[:2])
-        return (
-            group is not None
-            and group.state is GroupState.OPEN
-            and group.attempt == transaction.membership.attempt
-            and transaction.key in group.members
-        )
+    def check_vote(self, transaction: Transaction) -> None:
+        """Raise KafkaError with TRANSACTION_ABORTABLE unless the transaction is a member of the current attempt."""
+        member = transaction.membership
+        assert member is not None
+        group = self._groups.get(member[:2])
+        if group is None or not group.is_open_for(member.attempt) or transaction.key not in group.members:
+            raise KafkaError(ErrorCode.transaction_abortable, f"{member} was superseded or is decided")
 
     def undecided(self) -> set[str]:
         """Return the transactional ids of all members of undecided multi-producer transactions."""
         members = (group.members.values() for group in self._groups.values())
         return {one.transactional_id for of_group in members for one in of_group}
-
-    def undecided_sinks(self) -> set[str]:
-        """Return the sinks that have an undecided batch."""
-        return {sink for sink, _ in self._groups}
 
     def __iter__(self) -> Iterator[MultiProducerTransaction]:
         return iter(self._groups.values())
@@ -159,7 +153,6 @@ class MultiProducerTransactions:
                 held.waiting.append(again)
                 return
             self._check_time(timeout_ms)
-            self._store.check()
             if group is not None and group.attempt != attempt:
                 group.check_supersedes(attempt, generation)
                 self._supersede(group, attempt, generation, timeout_ms, again)
@@ -168,27 +161,23 @@ class MultiProducerTransactions:
                 group = self._open(sink, batch, attempt, generation, timeout_ms)
             self._join(group, held)
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
-
-            def recorded(error: Exception | None) -> None:
-                reply(unavailable(error) if error else outcome)
-
             if held.durable:
                 # A durable producer is not fenced after a power cut. If the cut took its membership, its next write
                 # would begin an ordinary transaction, and its vote would commit that one.
-                self._store.when_durable(self._store.lsn, recorded)
+                self._answer_recorded(outcome, reply)
             else:
-                self._store.when_replicated(recorded)
+                self._journal.when_replicated(unless_failed(reply, outcome))
 
     def _is_done(self, sink: str, batch: int, reply: OutcomeReply) -> bool:
         """If the batch is already committed, return True and reply with the outcome once it is durable."""
         last = self.last_done(sink)
         if last is None or batch > last.batch:
             return False
-        self._answer_recorded(keys.sink(sink), last, reply)
+        self._answer_recorded(last, reply)
         return True
 
-    def _answer_recorded(self, key: str, outcome: GroupOutcome, reply: OutcomeReply) -> None:
-        self._store.when_record_durable(key, lambda error: reply(unavailable(error) if error else outcome))
+    def _answer_recorded(self, outcome: GroupOutcome, reply: OutcomeReply) -> None:
+        self._journal.when_durable(self._journal.lsn, unless_failed(reply, outcome))
 
     def _check_time(self, timeout_ms: int) -> None:
         if not 0 < timeout_ms <= self._max_timeout_ms:
@@ -227,7 +216,7 @@ class MultiProducerTransactions:
                     ErrorCode.invalid_txn_state,
                     f"{held.name!r} has voted in attempt {group.attempt!r} already",
                 )
-            transaction = self._begin(held)
+            transaction = self._table.begin(held)
         elif transaction.membership not in (None, wanted):
             raise KafkaError(
                 ErrorCode.invalid_txn_state,
@@ -239,9 +228,10 @@ class MultiProducerTransactions:
                 f"a multi-producer transaction may have at most {self._max_members} members",
             )
         transaction.membership = wanted
-        self._postpone(transaction, group.deadline_ms)
+        self._table.set_deadline(transaction, max(transaction.deadline_ms, group.deadline_ms))
         group.members[transaction.key] = transaction
-        self._store.apply([Put(keys.txn(transaction.key), transaction.header())])
+        self._journal.add(transaction.header())
+        self._journal.flush_now()
 
     def _supersede(
         self,
@@ -252,13 +242,12 @@ class MultiProducerTransactions:
         then: Callable[[], None],
     ) -> None:
         """Switch to a newer attempt and call `then` once the old attempt's members are aborted and fenced."""
-        losers = list(group.members.values())
         group.superseded.add(group.attempt)
         group.attempt, group.generation = attempt, generation
         group.deadline_ms = max(group.deadline_ms, self._scheduler.now_ms() + timeout_ms)
         self._put(group)
         group.waiting.append(then)
-        self._losers.discard(group, losers)
+        self._exclude_members(group)
 
     # -- commit and abort
 
@@ -282,8 +271,12 @@ class MultiProducerTransactions:
         if self._is_done(sink, batch, reply):
             return
         group = self._groups.get((sink, batch))
+        again = partial(self.commit, sink, batch, attempt, winners, reply, fingerprint)
+        if self._protocol.is_paused:
+            self._paused_commits.append(again)
+            return
         if group is not None and group.busy:
-            group.waiting.append(partial(self.commit, sink, batch, attempt, winners, reply, fingerprint))
+            group.waiting.append(again)
             return
         with refusals(reply):
             if group is None and not winners:
@@ -294,7 +287,6 @@ class MultiProducerTransactions:
                 group.attempt = attempt
             group = self._current(group, sink, batch, attempt)
             chosen = group.voted(winners)
-            self._store.check()
             group.winners = list(winners)
             group.move(GroupState.COMMITTED)
             members = sum(name != sink + OFFSETS_MEMBER for name, _, _ in winners)
@@ -305,7 +297,15 @@ class MultiProducerTransactions:
                 group.state, group.winners = GroupState.OPEN, []
                 message = f"the members' transactional ids do not fit in one record: {error}"
                 raise KafkaError(ErrorCode.policy_violation, message) from error
-            self._finish_commit(group, chosen, lsn, GroupOutcome(batch, attempt, members, False), reply)
+            group.busy = True
+            outcome = GroupOutcome(batch, attempt, members, False)
+            self._journal.when_durable(lsn, unless_failed(self._finish_commit, group, chosen, outcome, reply))
+
+    def resume(self) -> None:
+        """Run the commits that arrived while the commit protocol was paused."""
+        commits, self._paused_commits = self._paused_commits, []
+        for commit in commits:
+            commit()
 
     def check_commit(
         self,
@@ -327,38 +327,20 @@ class MultiProducerTransactions:
                     self._current(group, sink, batch, attempt).voted(winners)
                 reply(group.generation if group is not None else 0)
 
+    # fault point: multi-producer.finish-commit
     def _finish_commit(
         self,
         group: MultiProducerTransaction,
-        chosen: Sequence[Transaction],
-        lsn: int,
+        chosen: list[Transaction],
         outcome: GroupOutcome,
         reply: OutcomeReply,
     ) -> None:
-        """Once the deciding write is durable, expose the winners, reply, and abort the other members."""
-        unrecorded = len(chosen) + 1
-
-        def durable(error: Exception | None) -> None:
-            if error is not None:
-                reply(unavailable(error))
-                group.resume()
-                return
-            # Expose all winners in one event-loop iteration, so that readers see all of the batch or none of it.
-            for transaction in chosen:
-                self._ending.finish_commit(transaction, recorded)
-                del group.members[transaction.key]
-            reply(outcome)
-            recorded()
-
-        def recorded() -> None:
-            # The store may put a winner's record off. Recovery would abort it if the deciding record were gone.
-            nonlocal unrecorded
-            unrecorded -= 1
-            if not unrecorded:
-                self._losers.discard(group, list(group.members.values()))
-
-        group.busy = True
-        self._store.when_durable(lsn, durable)
+        """The deciding write is durable: show the winners to readers, reply, and abort the other members."""
+        self._protocol.publish(chosen, State.PREPARED)
+        for transaction in chosen:
+            del group.members[transaction.key]
+        reply(outcome)
+        self._exclude_members(group)
 
     @staticmethod
     def _current(
@@ -401,18 +383,16 @@ class MultiProducerTransactions:
             group.waiting.append(partial(self.abort, sink, batch, attempt, reply))
             return
         if attempt in group.superseded:
-            self._answer_recorded(group.key, GroupOutcome(batch, attempt, 0, True), reply)
+            self._answer_recorded(GroupOutcome(batch, attempt, 0, True), reply)
             return
         with refusals(reply):
             group = self._current(group, sink, batch, attempt)
-            self._store.check()
-            losers = list(group.members.values())
             group.superseded.add(attempt)
             group.attempt = ""
             self._put(group)
             outcome = GroupOutcome(batch, attempt, 0, False)
-            group.waiting.append(partial(self._answer_recorded, group.key, outcome, reply))
-            self._losers.discard(group, losers)
+            group.waiting.append(partial(self._answer_recorded, outcome, reply))
+            self._exclude_members(group)
 
     def extend(self, sink: str, batch: int, attempt: str, timeout_ms: int, reply: OutcomeReply) -> None:
         """Move the deadline of an undecided attempt and its open members to `timeout_ms` from now."""
@@ -425,51 +405,87 @@ class MultiProducerTransactions:
         with refusals(reply):
             group = self._current(group, sink, batch, attempt)
             self._check_time(timeout_ms)
-            self._store.check()
             group.deadline_ms = self._scheduler.now_ms() + timeout_ms
-            lsn = self._put(group)
+            self._put(group)
             # The members' records may not fit in a batch. A new coordinator takes their deadline from this one.
             for transaction in group.members.values():
                 if transaction.state is State.OPEN:
-                    self._postpone(transaction, group.deadline_ms)
+                    self._table.set_deadline(transaction, max(transaction.deadline_ms, group.deadline_ms))
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
-            self._store.when_durable(lsn, lambda error: reply(unavailable(error) if error else outcome))
+            self._answer_recorded(outcome, reply)
 
     # -- cleanup
 
+    # fault point: multi-producer.exclude-members
+    def _exclude_members(self, group: MultiProducerTransaction) -> None:
+        """Abort and fence the remaining members. `group` is busy until that is durable."""
+        group.busy = True
+        excluded, group.members = group.members, {}
+        left = len(excluded) + 1
+
+        def one_done(_: object = None) -> None:
+            nonlocal left
+            left -= 1
+            if not left:
+                self._free(group)
+
+        for transaction in excluded.values():
+            self._exclude(transaction, one_done)
+        one_done()
+
+    def _exclude(self, transaction: Transaction, done: Callable[[object], None]) -> None:
+        held = self._ids.by_name.get(transaction.transactional_id)
+        if held is not None and held.busy:
+            held.waiting.append(partial(self._exclude, transaction, done))
+        elif transaction.state is State.ABORTED:
+            done(None)
+        else:
+            if held is not None and held.open in (None, transaction):
+                held.bump()
+            self._protocol.abort(transaction, held, AbortCause.MULTI_PRODUCER, done)
+
     # fault point: multi-producer.free
     def _free(self, group: MultiProducerTransaction) -> None:
-        """Called when the excluded members are aborted. Drops a decided transaction and resumes waiting requests."""
-        if group.state is GroupState.OPEN:
-            group.resume()
-            return
+        """Drop the transaction if it is decided, and resume the requests that wait for it."""
+        if group.state is not GroupState.OPEN and self._journal.failure is None:
+            # Each member's outcome precedes this deletion in the journal.
+            self._stores.of(group.sink).apply([Delete(group.key)])
+            del self._groups[group.sink, group.batch]
+        group.resume()
 
-        def deleted(_: int | StoreFailed) -> None:
-            self._groups.pop((group.sink, group.batch), None)
-            group.resume()
+    def expire_sinks(self, before_ms: int) -> bool:
+        """Continue a sweep that forgets the sinks without a commit since `before_ms`. Returns whether more remain.
 
-        # Each member's header now holds its outcome and precedes this deletion in the store's log.
-        apply_with_retry(self._store, self._scheduler, [Delete(group.key)], deleted, deleted)
+        A replay of such a sink's last batch would be written twice. The expiration time must therefore be much longer
+        than a query can stall between committing a batch and recording it in its checkpoint.
+        """
+        unswept = self._unswept = self._unswept or [(shard, None) for shard, _ in self._stores]
+        if unswept:
+            shard, after = unswept.pop()
+            store = self._stores[shard]
+            found = dict(store.scan(keys.SINKS, after, SINKS_PER_STEP))
+            undecided = {keys.sink(sink) for sink, _ in self._groups}
+            idle = [key for key, record in found.items() if record.value["done_ms"] < before_ms]
+            store.apply([Delete(key) for key in idle if key not in undecided])
+            if len(found) == SINKS_PER_STEP:
+                unswept.append((shard, max(found)))
+        return bool(unswept)
 
     # -- deadlines
 
     def expire(self) -> None:
         """Abort the multi-producer transactions that are past their deadline. The sinks' last outcomes are kept."""
         self._timer = None
-        if not self._store.takes():
-            self._timer = self._scheduler.call_later(AGAIN_MS, self.expire)
+        if self._journal.is_stalled:
+            self._timer = self._scheduler.call_later(STALL_RETRY_MS, self.expire)
             return
         now_ms = self._scheduler.now_ms()
         for group in [group for group in self._groups.values() if group.deadline_ms <= now_ms]:
             if group.busy:
                 continue
-            losers = list(group.members.values())
             group.move(GroupState.ABORTED)
-            try:
-                self._put(group)
-            except StoreFailed:
-                return  # the store reports its own failure
-            self._losers.discard(group, losers)
+            self._put(group)
+            self._exclude_members(group)
         self._arm_timer()
 
     def _arm_timer(self) -> None:
@@ -485,8 +501,6 @@ class MultiProducerTransactions:
 
     def _put(self, group: MultiProducerTransaction, more: Sequence[Op] = ()) -> int:
         """Write the record and `more` in one batch, conditional on the record's version, and return the lsn."""
-        lsn = self._store.apply([Put(group.key, group.record(), group.version), *more]).lsn
-        record = self._store.get(group.key)
-        assert record is not None
-        group.version = record.version
-        return lsn
+        store = self._stores.of(group.sink)
+        group.version = store.apply([Put(group.key, group.record(), group.version), *more]).lsn
+        return group.version

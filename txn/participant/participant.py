@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from operator import attrgetter
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -29,6 +28,7 @@ from txn.messages import (
     Resolved,
     Scope,
     SendToCoordinator,
+    Span,
     Status,
     ToParticipant,
     Vote,
@@ -39,7 +39,6 @@ ORPHAN_CHECK_MS: Final = 2_000
 """The participant asks about a transaction that has stayed unresolved for one whole period of this length."""
 JOIN_TIMEOUT_MS: Final = 10_000
 """Well below the clients' request timeout, so that their retries do not pile up while a shard has no leader."""
-_PRODUCER: Final = attrgetter("producer")
 _INTERRUPTED: Final = "the leader or the transaction changed while the write waited for its coordinator"
 
 Producer = tuple[int, int]
@@ -54,11 +53,11 @@ class ParticipantLog(Protocol):
 
     def loss_term(self) -> int: ...
 
-    def vote(self, key: TxnKey, joined: Scope) -> int | None:
-        """Return the loss term of the first committed Prepare entry of `joined.term` or later, if there is one."""
+    def votes(self, keys: list[TxnKey], joined: Scope, /) -> list[int | None]:
+        """Return the loss term of each one's first committed Prepare entry of `joined.term` or later, or None."""
         ...
 
-    def prepare(self, key: TxnKey, done: Written) -> None:
+    def prepare(self, keys: list[TxnKey], done: Written, /) -> None:
         """Append a Prepare entry after all accepted writes, and flush it."""
         ...
 
@@ -66,8 +65,8 @@ class ParticipantLog(Protocol):
         """Return whether an unresolved transaction has a Prepare or Outcomes entry, committed or not."""
         ...
 
-    def show_committed(self, key: TxnKey) -> None:
-        """Let readers see the transaction. It stays unresolved."""
+    def show_committed(self, keys: list[TxnKey], /) -> None:
+        """Let readers see the transactions. They stay unresolved."""
         ...
 
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
@@ -108,6 +107,10 @@ class _PendingJoin(Struct):
     """How often the retry timer has found it waiting."""
 
 
+_Repeated = dict[tuple[Scope, TxnKey], SendToCoordinator]
+"""Further requests for the votes of one Prepare entry: retries, and those for another parent of a merged range."""
+
+
 class Participant:
     """Joins transactions, votes, records outcomes and asks about orphans.
 
@@ -132,8 +135,8 @@ class Participant:
         self._resolves: list[tuple[Resolve, SendToCoordinator]] = []
         """Commits that wait to share the write and the flush of the next Prepare entry."""
         self._deferred_periods = 0
-        self._preparing: dict[TxnKey, dict[Prepare, SendToCoordinator]] = {}
-        """The requests that wait for a Prepare entry to be committed."""
+        self._preparing: dict[TxnKey, _Repeated] = {}
+        """The transactions whose Prepare entry has yet to be committed."""
         self._has_voted = False
         """In this period of the retry timer."""
         self._retry_timer: Timer | None = None
@@ -148,17 +151,17 @@ class Participant:
     def receive(self, message: ToParticipant, reply: SendToCoordinator) -> None:
         """Handle a coordinator's message. `reply` sends to the node that it came from."""
         if type(message) is Joined:
-            self._on_join_response(message)
+            self._on_joined(message)
         elif type(message) is Prepare:
             self._on_prepare(message, reply)
         elif type(message) is Committed:
-            self._show((message.key,))
+            self._show(message.keys)
         elif type(message) is Resolve:
             self._on_resolve(message, reply)
         elif type(message) is Status:
             self._on_status(message)
         elif type(message) is JoinRefused:
-            self._on_join_response(message)
+            self._on_join_refused(message)
 
     def close(self) -> None:
         """End the term. Waiting Joins fail with NOT_LEADER_OR_FOLLOWER, and inquiries end in doubt."""
@@ -202,46 +205,55 @@ class Participant:
             self._arm_retry()
         self._send(request)
 
-    def _on_join_response(self, response: Joined | JoinRefused) -> None:
-        pending = self._joins.pop(response.number, None) if response.term == self.scope.term else None
-        if pending is None:
+    def _on_joined(self, response: Joined) -> None:
+        if response.term != self.scope.term:
             return
-        if isinstance(response, JoinRefused):
-            pending.done(KafkaError(response.code, response.message))
-            return
-        request, producer = pending.request, pending.producer
-        key = request.producer_id, request.epoch, response.txn_seq
-        if self._log.is_closed(key):
-            # An earlier coordinator sent Prepare, and its PREPARING record was lost.
-            message = f"the transaction of {request.transactional_id!r} is ending"
-            pending.done(KafkaError(ErrorCode.invalid_txn_state, message))
-            return
-        writer = self.writers.get(producer)
-        if writer is None or writer.key < key:
-            writer = self.writers[producer] = Writer(key, response.durable, set(), request.transactional_id)
-        elif writer.key != key:
-            pending.done(KafkaError(ErrorCode.not_leader_or_follower, _INTERRUPTED))
-            return
-        writer.joined.update(request.partitions or (request.name,))
-        if self._orphan_timer is None:
-            self._arm_orphan_check()
-        pending.done(None)
+        self._arm_orphan_check()
+        for number, txn_seq in response.grants:
+            pending = self._joins.pop(number, None)
+            if pending is None:
+                continue
+            request, producer = pending.request, pending.producer
+            key = request.producer_id, request.epoch, txn_seq
+            writer = self.writers.get(producer)
+            if self._log.is_closed(key):
+                # An earlier coordinator sent Prepare, and its PREPARING record was lost.
+                message = f"the transaction of {request.transactional_id!r} is ending"
+                pending.done(KafkaError(ErrorCode.invalid_txn_state, message))
+            elif writer is not None and writer.key > key:
+                pending.done(KafkaError(ErrorCode.not_leader_or_follower, _INTERRUPTED))
+            else:
+                if writer is None or writer.key < key:
+                    writer = self.writers[producer] = Writer(
+                        key, response.durable, set(), request.transactional_id
+                    )
+                writer.joined.update(request.partitions or (request.name,))
+                pending.done(None)
 
-    # fault point: participant.close-transaction
-    def _close_transaction(self, key: TxnKey) -> None:
-        """Accept no more writes of the transaction."""
-        producer = key[:2]
-        writer = self.writers.get(producer)
-        if writer is not None:
-            if writer.key > key:
-                return  # The message is late, and the waiting writes belong to the producer's next transaction.
-            del self.writers[producer]
+    def _on_join_refused(self, response: JoinRefused) -> None:
+        if response.term == self.scope.term and response.number in self._joins:
+            self._joins.pop(response.number).done(KafkaError(response.code, response.message))
+
+    # fault point: participant.close-transactions
+    def _close_transactions(self, keys: list[TxnKey]) -> bool:
+        """Accept no more writes of the transactions. Returns whether all of them could write until now."""
+        closed = set()
+        writing = 0
+        for key in keys:
+            producer = key[:2]
+            writer = self.writers.get(producer)
+            if writer is not None:
+                if writer.key > key:
+                    continue  # The message is late, and the waiting writes belong to the producer's next transaction.
+                writing += writer.key == key
+                del self.writers[producer]
+            closed.add(producer)
         # Under transactions v1, a waiting write does not say which transaction it belongs to. It fails with a
         # retriable error, and the client sends it again if it belongs to the next one.
-        if self._joins and producer in map(_PRODUCER, self._joins.values()):
-            for number, pending in list(self._joins.items()):
-                if pending.producer == producer:
-                    self._cancel_join(number)
+        for number, pending in list(self._joins.items()):
+            if pending.producer in closed:
+                self._cancel_join(number)
+        return writing == len(keys)
 
     def _cancel_join(self, number: int, reason: str = _INTERRUPTED) -> None:
         pending = self._joins.pop(number, None)
@@ -254,63 +266,82 @@ class Participant:
     def _on_prepare(self, request: Prepare, reply: SendToCoordinator) -> None:
         if request.joined.term > self.scope.term:
             return  # This leader is deposed.
-        key = request.key
-        writer = self.writers.get(key[:2])
-        self._close_transaction(key)
-        if key in self._preparing:
-            self._preparing[key][request] = reply  # A second entry would start a second flush.
-        elif (writer is not None and writer.key == key) or not self._vote(request, reply):
-            # A transaction that could still write has no vote in the log yet.
+        keys = request.keys
+        if not self._close_transactions(
+            keys
+        ):  # A transaction that could still write has no Prepare entry yet.
+            unvoted, keys = self._vote(request.joined, keys, reply), []
+            for key in unvoted:
+                if key in self._preparing:
+                    self._preparing[key][request.joined, key] = (
+                        reply  # A second entry would start a second flush.
+                    )
+                else:
+                    keys.append(key)
+        if keys:
             if self._resolves:
                 self._write_outcomes()
-            self._preparing[key] = {request: reply}
-            self._log.prepare(key, partial(self._on_prepared, key))
+            repeated: _Repeated = {}
+            self._preparing |= dict.fromkeys(keys, repeated)
+            self._log.prepare(keys, partial(self._on_prepared, request.joined, keys, reply, repeated))
 
-    def _on_prepared(self, key: TxnKey, error: Exception | None) -> None:
+    def _on_prepared(
+        self,
+        joined: Scope,
+        keys: list[TxnKey],
+        reply: SendToCoordinator,
+        repeated: _Repeated,
+        error: Exception | None,
+    ) -> None:
         self._has_voted = True
-        if self._orphan_timer is None:
-            self._arm_orphan_check()
-        for request, reply in self._preparing.pop(key).items():
-            if error is None:
-                self._vote(request, reply)
+        self._arm_orphan_check()
+        for key in keys:
+            self._preparing.pop(key, None)
+        if error is None:
+            self._vote(joined, keys, reply)
+            for (other, key), other_reply in repeated.items():
+                self._vote(other, [key], other_reply)
 
-    def _vote(self, request: Prepare, reply: SendToCoordinator) -> bool:
-        """Send the vote if the log has one."""
-        key, joined = request.key, request.joined
-        loss_term = self._log.vote(key, joined)
-        if loss_term is None:
-            return False
-        scope = self.scope
-        span = (scope.first, scope.last) if scope.id != joined.id else None
-        reply(Vote(shard_of_seq(key[2]), scope.id, key, joined.id, joined.term, loss_term, span))
-        return True
+    def _vote(self, joined: Scope, keys: list[TxnKey], reply: SendToCoordinator) -> list[TxnKey]:
+        """Send the votes that the log has, and return the transactions that have none."""
+        by_vote: dict[int | None, list[TxnKey]] = {}
+        for key, vote in zip(keys, self._log.votes(keys, joined), strict=True):
+            by_vote.setdefault(vote, []).append(key)
+        for loss_term, some in by_vote.items():
+            if loss_term is not None:
+                reply(Vote(shard_of_seq(some[0][2]), joined, self._span(joined), some, loss_term))
+        return by_vote.get(None, [])
+
+    def _span(self, joined: Scope) -> Span | None:
+        return None if joined.id == self.scope.id else (self.scope.first, self.scope.last)
 
     # Outcomes.
 
-    def _show(self, committed: Collection[TxnKey]) -> None:
-        for key in committed:
-            self._log.show_committed(key)
+    def _show(self, committed: list[TxnKey]) -> None:
+        self._log.show_committed(committed)
         if self._inquiries:
             self._decided(committed)
 
     def _on_resolve(self, request: Resolve, reply: SendToCoordinator) -> None:
         self._resolves.append((request, reply))
-        for key in request.aborted:
-            self._close_transaction(key)
-        if request.aborted:
-            self._write_outcomes()
-        elif self._retry_timer is None:
+        if request.committed:
             self._arm_retry()
-        self._show(request.committed)
+            self._show(request.keys)
+        else:
+            self._close_transactions(request.keys)
+            self._write_outcomes()
 
     # fault point: participant.write-outcomes
     def _write_outcomes(self) -> None:
         # Appended even for unknown transactions: only a committed entry shows that this leader's log is current.
         resolves, self._resolves, self._deferred_periods = self._resolves, [], 0
-        committed = [key for request, _ in resolves for key in request.committed]
-        aborted = [key for request, _ in resolves for key in request.aborted]
+        committed: list[TxnKey] = []
+        aborted: list[TxnKey] = []
+        for request, _ in resolves:
+            (committed if request.committed else aborted).extend(request.keys)
         self._log.resolve(committed, aborted, partial(self._on_outcomes_committed, resolves, aborted))
 
+    # fault point: participant.outcomes-committed
     def _on_outcomes_committed(
         self,
         resolves: list[tuple[Resolve, SendToCoordinator]],
@@ -323,14 +354,13 @@ class Participant:
         if aborted:
             self._decided(aborted)
         for request, reply in resolves:
-            reply(
-                Resolved(request.shard, self.scope.id, request.committed + request.aborted, self.scope[1:4])
-            )
+            joined, keys = request.joined, request.keys
+            reply(Resolved(shard_of_seq(keys[0][2]), joined, self._span(joined), keys, request.committed))
 
     # Reads and orphans.
 
     def settle(self, transactions: Iterable[TxnKey], done: Callable[[], None]) -> Inquiry:
-        """Find out whether any of these transactions, of which there must be at least one, has finished (E9).
+        """Find out whether any of these transactions, of which there must be at least one, has finished (C6).
 
         `done` is called in a later event-loop iteration, when each of them either has its outcome here or was undecided
         at some moment after this call. If the term ends first, `Inquiry.in_doubt` has the others.
@@ -362,8 +392,7 @@ class Participant:
         if status.aborted:
             # The shard also has no record of a transaction that committed long ago. Only a deposed leader can be
             # asking about such a one, and its entry never commits.
-            for key in status.aborted:
-                self._close_transaction(key)
+            self._close_transactions(status.aborted)
             self._log.resolve([], status.aborted, partial(self._on_outcomes_committed, [], status.aborted))
 
     def _decided(self, keys: Collection[TxnKey]) -> None:

@@ -7,8 +7,8 @@ from broker.api.waits import catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
 from broker.net.call import Call, Steps, stepwise
+from txn.records import TopicPartition
 from txn.store import StoreFailed
-from txn.transaction import TopicPartition
 from wire.errors import ErrorCode
 from wire.request_types import OffsetDeleteRequest
 

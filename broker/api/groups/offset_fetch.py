@@ -12,7 +12,7 @@ from broker.api.waits import result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, once_each, stepwise
 from txn.keys import TxnKey
-from txn.transaction import TopicPartition
+from txn.records import TopicPartition
 from wire.errors import ErrorCode
 from wire.request_types import OffsetFetchRequest, OffsetFetchRequestGroup
 

@@ -109,7 +109,7 @@ def _add(
     if verify_only:
         done(node.coordinator.admission.verify(name, producer_id, epoch, wanted))
     else:
-        node.coordinator.admission.add_partitions(name, producer_id, epoch, wanted, done)
+        node.coordinator.admission.add(name, producer_id, epoch, wanted, (), done)
 
 
 def _exists(node: CoordinatorShard, at: tuple[str, int]) -> bool:

@@ -6,8 +6,9 @@ from functools import partial
 
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
-from txn.core.identities import Identity, InitRequest, check_identity, refusals
+from txn.core.identities import InitRequest, check_identity, refusals
 from txn.core.node import ProducerIdSource
+from txn.transaction import Identity
 from wire.codec.building import to_ms
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import InitProducerIdRequest
@@ -19,7 +20,7 @@ PRODUCER_FENCED_VERSION = 4
 def handle(node: CoordinatorShard, call: Call, request: InitProducerIdRequest) -> None:
     """Serve a request with a transactional id."""
     assert request.transactional_id is not None
-    node.coordinator.init_producer(
+    node.coordinator.ids.init_producer(
         InitRequest(
             request.transactional_id,
             to_ms(request.transaction_timeout),

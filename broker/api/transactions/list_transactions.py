@@ -37,7 +37,8 @@ def handle(node: NodeContext, call: Call, request: ListTransactionsRequest) -> S
         return
     now_ms = node.scheduler.now_ms()
     found = []
-    for held in (held for shard in shards for held in list(shard.coordinator.transactional_ids())):
+    coordinators = dict.fromkeys(shard.coordinator for shard in shards)
+    for held in (held for coordinator in coordinators for held in coordinator.ids):
         yield 5
         if not call.visibility.transactional_id(held.name):
             continue  # Before the pattern, whose running time would reveal the name.

@@ -11,7 +11,7 @@ from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Steps, stepwise
 from txn.core.identities import MAX_NAME_BYTES
 from txn.multi_producer.state import GroupOutcome
-from txn.transaction import State
+from txn.records import State
 from wire.admin import multi_producer as messages
 from wire.errors import ErrorCode, KafkaError
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from txn.transaction import State, TransactionalId
+from txn.records import State
+from txn.transaction import TransactionalId
 
 EMPTY, ONGOING, COMMITTING, ABORTING = "Empty", "Ongoing", "PrepareCommit", "PrepareAbort"
 COMMITTED, ABORTED = "CompleteCommit", "CompleteAbort"

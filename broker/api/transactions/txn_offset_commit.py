@@ -79,7 +79,7 @@ def _commit(
         if not holders <= asked:
             asked |= holders
             yield from result_of(partial(participant.settle, holders))
-        elif not node.store.takes():
+        elif not node.is_active_leader:
             yield pause(node.scheduler)
         else:
             break

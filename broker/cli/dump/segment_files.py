@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from broker.cli.dump import raft_entries
+from broker.cli.dump import journal_changes, raft_entries
 from broker.coordinator import shard_log
 from broker.replicas.raft.metadata_log import METADATA_TOPIC_ID, SNAPSHOT_KEY
 from broker.security.audit import REDACTED
@@ -239,13 +239,12 @@ def _records(segment: Segment, entry: ScannedEntry, wanted: Wanted) -> Iterator[
 
 
 def _changes(segment: Segment, entry: ScannedEntry) -> Iterator[Item]:
-    """Yield what a record of a coordinator shard does to the shard's store. Its offset stands for the lsn."""
-    _, encoded = shard_log.decode(segment.file().pread(entry.size, entry.position + ENTRY_HEADER_BYTES))
+    """Yield the changes in a record of the coordinator shards' journal. Its offset stands for the lsn."""
     place = {"position": entry.position, "lsn": entry.header.base_offset}
-    for _, puts, deletes in shard_log.store_batches(encoded):
-        for key, value in zip(puts[::2], puts[1::2], strict=True):
-            yield {"kind": "put", **place, "key": key, "value": plain(value)}
-        yield from ({"kind": "delete", **place, "key": key} for key in deletes)
+    for change in shard_log.changes(segment.file().pread(entry.size, entry.position + ENTRY_HEADER_BYTES)):
+        yield from (
+            {"kind": item["kind"], **place, **plain(item)} for item in journal_changes.describe(change)
+        )
 
 
 def _metadata_changes(segment: Segment, entry: ScannedEntry, index: int) -> Iterator[Item]:

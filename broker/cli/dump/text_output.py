@@ -137,7 +137,7 @@ def _outcomes(item: Item) -> str:
 
 
 def _put(item: Item) -> str:
-    return f"  @{item['position']} {item['lsn']} put {json.dumps(item['key'])} {json.dumps(item['value'])}"
+    return f"  @{item['position']} {item['lsn']} {item['kind']} {json.dumps(item['key'])} {json.dumps(item['value'])}"
 
 
 def _delete(item: Item) -> str:
@@ -156,6 +156,7 @@ _LINES = {
     "entry": _entry,
     "outcomes": _outcomes,
     "put": _put,
+    "update": _put,
     "delete": _delete,
     "problem": _problem,
 }

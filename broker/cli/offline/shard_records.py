@@ -4,54 +4,64 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from typing import Any
 
-from broker.cli.offline.stopped_node import Records
 from broker.coordinator import shard_log
 from storage.log.range_reader import RangeReader
 from storage.log.reader import StoredBatch
 from txn import keys
+from txn.core.replay import Replay
+from txn.records import Deleted, Header
+from txn.transaction import Transaction
 
 
 @dataclass(slots=True)
 class ShardRecords:
-    """The `/txn/` and `/txn-group/` records of one shard."""
+    """The header records and the store of one shard."""
 
     end_offset: int = 0
-    live: Records = field(default_factory=dict)
-    deleted: Records = field(default_factory=dict)
+    live: dict[keys.TxnKey, Transaction] = field(default_factory=dict)
+    deleted: dict[keys.TxnKey, Transaction] = field(default_factory=dict)
     """The last values of the deleted records that are still in the log."""
     last_seq: int = 0
     """No transaction with a higher txn_seq ever had a record in this log."""
+    store: dict[str, Any] = field(default_factory=dict)
 
 
-def read_shard(log: RangeReader, shard: int) -> ShardRecords:
-    """Replay all that a log still has of a shard. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
-    partition = log.partition(shard)
-    found = ShardRecords(partition.high_watermark)
+def read_shards(log: RangeReader, shards: range) -> dict[int, ShardRecords]:
+    """Replay all that a log still has of these shards. Raises KafkaError(KAFKA_STORAGE_ERROR)."""
+    partition, replay = log.partition(shard_log.PARTITION), Replay(shards)
+    found = {shard: ShardRecords(partition.high_watermark) for shard in shards}
     start = partition.log_start_offset
-    has_whole_store = not start
+    has_all_records = not start
     # Until a transaction begins in the remaining log, any of its first term may have been trimmed away.
-    trimmed_seq = keys.first_seq(shard + 1, 0) if start else 0
-    for batch in _batches(log, shard):
+    trimmed_seqs = {shard: keys.first_seq(shard + 1, 0) for shard in shards if start}
+    for batch in _batches(log):
         if start and batch.base_offset == start:
-            trimmed_seq = keys.first_seq(shard, batch.term + 1) - 1
-        marks, encoded = shard_log.decode(batch.data)
-        for _, puts, deletes in shard_log.store_batches(encoded):
-            for key, value in zip(puts[::2], puts[1::2], strict=True):
-                if key.startswith(keys.TXNS) and key not in found.live:
-                    found.last_seq = max(found.last_seq, keys.parse_txn(key)[2])
-                    trimmed_seq = 0 if has_whole_store else trimmed_seq
-                if key.startswith((keys.TXNS, keys.TXN_GROUPS)):
-                    found.live[key] = value
-            found.deleted |= {key: found.live.pop(key) for key in deletes if key in found.live}
-        has_whole_store |= marks.log_start >= start
-    found.last_seq = max(found.last_seq, trimmed_seq)
+            trimmed_seqs = {shard: keys.first_seq(shard, batch.term + 1) - 1 for shard in shards}
+        for change in shard_log.changes(batch.data):
+            if isinstance(change, Header) and change.key not in replay.transactions:
+                if (shard := keys.shard_of_seq(change.key[2])) in shards:
+                    found[shard].last_seq = max(found[shard].last_seq, change.key[2])
+                    if has_all_records:
+                        trimmed_seqs.pop(shard, None)
+            elif isinstance(change, Deleted):
+                for one in filter(None, map(replay.transactions.get, change.keys)):
+                    found[keys.shard_of_seq(one.txn_seq)].deleted[one.key] = one
+            replay.apply([change])
+        has_all_records |= shard_log.decode(batch.data)[0].log_start >= start
+    for one in replay.transactions.values():
+        found[keys.shard_of_seq(one.txn_seq)].live[one.key] = one
+    for shard, records in found.items():
+        records.last_seq = max(records.last_seq, trimmed_seqs.get(shard, 0))
+        records.store = replay.stores.get(shard, {})
     return found
 
 
-def _batches(log: RangeReader, shard: int) -> Iterator[StoredBatch]:
-    offset, end = log.partition(shard).log_start_offset, log.partition(shard).high_watermark
-    while offset < end:
-        batches = log.read(shard, offset, limit_offset=end, max_bytes=shard_log.READ_BYTES).batches
+def _batches(log: RangeReader) -> Iterator[StoredBatch]:
+    partition = log.partition(shard_log.PARTITION)
+    offset = partition.log_start_offset
+    while offset < partition.high_watermark:
+        batches = shard_log.read(log, offset)
         yield from batches
         offset = batches[-1].last_offset + 1

@@ -153,7 +153,7 @@ def scanned(disk: Disk, folder: str, topic_id: UUID, first: int, last: int) -> I
 
 def inspect_replica(disk: Disk, group: int, record: RangeRecord) -> Replica:
     """Summarize a replica. Raises CorruptLog or OSError."""
-    with scanned(disk, directory(group), record.id, record.first, record.last) as scan:
+    with scanned(disk, directory(group), record.id, *record.log_span) as scan:
         own = [found.segment for found in scan.found]
         numbering, header = own[-1].numbering, own[-1].header.numbered
         return Replica(

@@ -18,7 +18,8 @@ from broker.cli.offline.transaction_traces import Tail, Trace
 from broker.metadata.records import RangeRecord
 from storage.segment.payloads import Outcomes, TxnKey
 from txn import keys
-from txn.transaction import State
+from txn.records import State
+from txn.transaction import Transaction
 
 
 class Coordinators:
@@ -26,16 +27,13 @@ class Coordinators:
 
     def __init__(self, shards: Mapping[int, ShardRecords]) -> None:
         self._shards = shards
-        self._records = {path: value for shard in shards.values() for path, value in shard.live.items()}
-        self.headers: dict[TxnKey, dict[str, Any]] = {
-            keys.parse_txn(path): value
-            for shard in shards.values()
-            for path, value in (shard.deleted | shard.live).items()
-            if path.startswith(keys.TXNS)
+        self._records = {path: value for shard in shards.values() for path, value in shard.store.items()}
+        self.headers = {
+            key: one for shard in shards.values() for key, one in (shard.deleted | shard.live).items()
         }
 
     def is_live(self, key: TxnKey) -> bool:
-        return keys.txn(key) in self._records
+        return key in self.headers and key in self._shards[keys.shard_of_seq(key[2])].live
 
     def is_newer(self, key: TxnKey) -> bool:
         """Return whether the transaction began after the end of its coordinator's log."""
@@ -45,13 +43,13 @@ class Coordinators:
     def may_have_committed(self, key: TxnKey) -> bool:
         """Return whether the record lists all participants, and the coordinator cannot still choose to abort."""
         header = self.headers.get(key)
-        if header is None or header["state"] in (State.OPEN.value, State.ABORTED.value):
+        if header is None or header.state in (State.OPEN, State.ABORTED):
             return False
-        if header["state"] == State.COMMITTED.value or not header["member"] or not self.is_live(key):
+        if header.state is State.COMMITTED or not header.membership or not self.is_live(key):
             return True
-        sink, batch, _ = header["member"]
+        sink, batch, _ = header.membership
         group = self._records.get(keys.txn_group(sink, batch))
-        return group is not None and group["state"] == State.COMMITTED.value
+        return group is not None and group["state"] == State.COMMITTED
 
 
 @dataclass(slots=True)
@@ -96,7 +94,7 @@ class TransactionPlanner:
             if self._is_committed(key):
                 # The members of a multi-producer transaction share their fate.
                 units.setdefault(
-                    tuple(header["member"][:2]) if header and header["member"] else key, []
+                    tuple(header.membership[:2]) if header and header.membership else key, []
                 ).append(key)
             elif self._is_undecidable(key):
                 self._doubtful.add(key)
@@ -116,7 +114,7 @@ class TransactionPlanner:
     # fault point: unsafe-recovery.is-committed
     def _is_committed(self, key: TxnKey) -> bool:
         header = self._coordinators.headers.get(key)
-        if header is not None and header["state"] == State.COMMITTED.value:
+        if header is not None and header.state is State.COMMITTED:
             return True
         return any(self._trace(group, key).is_committed for group in self._holders.get(key, ()))
 
@@ -128,12 +126,12 @@ class TransactionPlanner:
             # Its record may be older than the coordinator's log, and its commit older than the other ranges' tails.
             is_unresolved = any(key in self._replicas[group].unresolved for group in self._holders[key])
             return is_unresolved and not coordinators.is_newer(key)
-        if not coordinators.is_live(key) or header["state"] == State.ABORTED.value:
+        if not coordinators.is_live(key) or header.state is State.ABORTED:
             return False
         # A loss term aborts neither a durable transaction nor a member that has voted.
-        if header["state"] == State.OPEN.value:
-            return bool(header.get("durable"))
-        is_exempt = header.get("durable") or header["member"]
+        if header.state is State.OPEN:
+            return header.durable
+        is_exempt = header.durable or header.membership
         return bool(is_exempt) and not all(self._has_writes(key, *joined) for joined in _joined(header))
 
     # fault point: unsafe-recovery.is-complete
@@ -200,12 +198,14 @@ class TransactionPlanner:
             self._plan.halves.append(key)
             header = self._coordinators.headers.get(key)
             # The sink may still commit a member whose record is undecided.
-            if header is not None and header["member"] and not self._coordinators.may_have_committed(key):
+            if header is not None and header.membership and not self._coordinators.may_have_committed(key):
                 self._doubtful.add(key)
 
 
-def _joined(header: Mapping[str, Any]) -> Collection[tuple[int, bytes, int, int]]:
+def _joined(header: Transaction) -> Collection[tuple[int, bytes, int, int]]:
     """Return (Raft group, topic id, first partition, last partition) of the ranges among the participants."""
     return [
-        (group, topic_id, first, last) for group, topic_id, first, last, _ in header["joined"] if group > 0
+        (group, topic_id, first, last)
+        for group, topic_id, first, last, _ in header.joined.values()
+        if group > 0
     ]

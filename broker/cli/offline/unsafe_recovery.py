@@ -28,7 +28,7 @@ import msgpack
 
 from broker.app import fenced_nodes
 from broker.cli.offline.recovery_plan import TERMS_BETWEEN, Here, Plan, Planner
-from broker.cli.offline.shard_records import ShardRecords, read_shard
+from broker.cli.offline.shard_records import ShardRecords, read_shards
 from broker.cli.offline.stopped_node import (
     Metadata,
     NullScheduler,
@@ -233,7 +233,7 @@ class Recovery:
     def _scanned(self, group: int) -> Iterator[ReplicaRecovery]:
         record = self.found.ranges[group]
         try:
-            with scanned(self._disk, directory(group), record.id, record.first, record.last) as scan:
+            with scanned(self._disk, directory(group), record.id, *record.log_span) as scan:
                 yield scan
         except (CorruptLog, KafkaError) as error:
             raise _damaged(record, error) from error
@@ -245,12 +245,10 @@ class Recovery:
             if self.found.ranges[group].holds_shards:
                 with self._scanned(group) as scan:
                     log = RangeReader(scan.first, scan.last, scan.config, scan.partitions)
-                    for number in range(scan.first, scan.last + 1):
-                        if (
-                            number not in shards
-                            or log.partition(number).end_offset > shards[number].end_offset
-                        ):
-                            shards[number] = read_shard(log, number)
+                    record = self.found.ranges[group]
+                    for number, found in read_shards(log, range(record.first, record.last + 1)).items():
+                        if number not in shards or found.end_offset > shards[number].end_offset:
+                            shards[number] = found
         return shards
 
     def _planned_transactions(self) -> TransactionPlan:
@@ -340,8 +338,8 @@ class Recovery:
             NullScheduler(),
             directory=directory(group),
             topic_id=record.id,
-            first=record.first,
-            last=record.last,
+            first=record.log_span[0],
+            last=record.log_span[1],
             hooks=RangeHooks(_no_segment),
         )
         return replica

@@ -189,7 +189,7 @@ class ReplicaRepair:
     async def _replace_files(self, hosted: HostedReplica) -> None:
         group, record = hosted.number, hosted.record
         roll = await self._rpc.call(partial(self._view.leader_of, group), RollRequest(group), ROLL_RETRY)
-        staging = SnapshotStaging(self._disk, directory(group), record.id, record.first, record.last)
+        staging = SnapshotStaging(self._disk, directory(group), record.id, *record.log_span)
         try:
             await self._manager.refills.copy(group, staging, record.replicas, roll.index)
             # If the copy reaches into a later leader's term, assume that this leader has lost entries.

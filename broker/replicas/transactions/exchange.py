@@ -18,7 +18,7 @@ from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.coordinator.coordinator import Coordinator
-from txn.core.routes import LOST
+from txn.core.fanout import LOST
 from txn.messages import (
     Committed,
     Join,
@@ -41,7 +41,7 @@ MAX_DELETED_TOPICS: Final = 10_000
 
 
 class Exchange:
-    """Implements `txn.core.routes.Routes` for all shards of a node, and sends for all of its participants.
+    """Implements `txn.core.fanout.Routes` for all shards of a node, and sends for all of its participants.
 
     Args:
         range_leader: Returns the node that leads a range, or None while none is known.
@@ -73,7 +73,7 @@ class Exchange:
         self._coordinator = coordinator
         self._outgoing: dict[int, list[ToCoordinator | ToParticipant]] = {}
         self._held: dict[int, list[ToCoordinator | ToParticipant]] = {}
-        self._only_commit: keys.TxnKey | None = None
+        self._only_commit: list[keys.TxnKey] | None = None
         """The transaction of the last `Prepare` to another node, unless another one has sent a message since."""
         self._deleted: dict[bytes, int] = {}
         """By topic id: its ranges up to this Raft group are deleted. A restore gives the id new, higher ones."""
@@ -107,11 +107,11 @@ class Exchange:
         if node is None or node == self._rpc.node_id:
             return
         if type(message) is Committed:
-            if node not in self._outgoing and self._only_commit != message.key:
+            if node not in self._outgoing and self._only_commit != message.keys:
                 self._hold(node, message)
                 return
         elif type(message) is Prepare:
-            self._only_commit = message.key
+            self._only_commit = message.keys if len(message.keys) == 1 else None
         elif type(message) in _OF_OPEN_TRANSACTIONS:
             self._only_commit = None
         self._due(node).append(message)
@@ -167,7 +167,7 @@ class Exchange:
 
     # fault point: exchange.locate
     def locate(self, joined: Scope) -> Sequence[int] | None:
-        """See `txn.core.routes.Routes.locate`."""
+        """See `txn.core.fanout.Routes.locate`."""
         ranges = self._topics.ranges
         record = ranges.get(joined.id)
         if joined.id < 0 or (record is not None and not record.retired and not record.lost):

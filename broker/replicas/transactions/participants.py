@@ -66,22 +66,22 @@ class RangeLog:
     def loss_term(self) -> int:
         return self._loss_term
 
-    def vote(self, key: TxnKey, joined: Scope) -> int | None:
+    def votes(self, keys: list[TxnKey], joined: Scope) -> list[int | None]:
         replica = self.replica
         first, last = max(joined.first, replica.first), min(joined.last, replica.last)
-        return replica.transactions.vote(key, first, last, joined.term)
+        return replica.transactions.votes(keys, first, last, joined.term)
 
-    def prepare(self, key: TxnKey, done: Written) -> None:
+    def prepare(self, keys: list[TxnKey], done: Written) -> None:
         try:
-            self.replica.when_committed(self.replica.prepare((key,), self._loss_terms), done)
+            self.replica.when_committed(self.replica.prepare(keys, self._loss_terms), done)
         except KafkaError as error:
             self._scheduler.call_soon(done, error)
 
     def is_closed(self, key: TxnKey) -> bool:
         return self.replica.is_closed(key)
 
-    def show_committed(self, key: TxnKey) -> None:
-        self.replica.show_committed((key,))
+    def show_committed(self, keys: list[TxnKey]) -> None:
+        self.replica.show_committed(keys)
 
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
         try:

@@ -19,10 +19,10 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.mutants.txn_mutants import (
     answers_queries_without_a_barrier,
+    answers_retries_from_memory,
     answers_without_a_barrier,
 )
 from tests.support.peer_messages import carried
-from txn import keys
 from txn.messages import Join, Prepare, Query, Resolve, Scope
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -176,9 +176,9 @@ def test_write_verified_during_a_coordinator_transfer_is_part_of_the_commit(prot
         received(group, message)
     cluster.run_until(lambda: number in client.answers)
     scene.end({scene.beside: b"second", scene.place: b"second"}, commit=True)
-    ((_, record),) = cluster.shard_of("x").store.scan(keys.TXNS)
+    (transaction,) = cluster.shard_of("x").coordinator.table
     topic = cluster.controller().topics.get("t")
-    assert {one[0] for one in record.value["joined"]} == {topic.group_of(scene.beside), scene.group}
+    assert set(transaction.joined) == {topic.group_of(scene.beside), scene.group}
     # A leader that missed the commit would attribute the next transaction's batches to this one.
     cluster.run_until(lambda: not headers(cluster))
     scene.commit({scene.place: b"third"})
@@ -272,7 +272,11 @@ def commit_at_a_deposed_coordinator_with_a_frozen_clock():
 )
 def test_deposed_leader_answers_nothing_from_memory(scenario):
     scenario()
-    with answers_without_a_barrier(), pytest.raises(AssertionError, match="old leader answered"):
+    with (
+        answers_without_a_barrier(),
+        answers_retries_from_memory(),
+        pytest.raises(AssertionError, match="old leader answered"),
+    ):
         scenario()
 
 
@@ -304,7 +308,9 @@ def test_deposed_leader_does_not_answer_for_the_current_leader(kind):
     scene = Scene()
     cluster, answers, key = scene.cluster, [], (7, 0, 1)
     joined = Scope(scene.group, b"", scene.place, scene.place, 0)
-    request = Prepare(scene.group, key, joined) if kind is Prepare else Resolve(scene.group, 0, [], [key])
+    request = (
+        Prepare(scene.group, joined, [key]) if kind is Prepare else Resolve(scene.group, joined, [key], False)
+    )
     with scene.unaware(scene.leader, scene.group) as successor:
         for node in (scene.leader, successor):
             participant = cluster.members[node].transactions.participants.get(scene.group)

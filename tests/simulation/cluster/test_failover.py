@@ -29,8 +29,7 @@ from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
-from txn import keys
-from txn.store import Delete
+from txn.records import Deleted
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -100,7 +99,9 @@ class Scene:
         A real loss needs two power cuts, which would also end the leadership of the ranges.
         """
         cluster = self.cluster
-        cluster.shard_of("x").store.apply([Delete(key) for key in undo])
+        journal = cluster.shard_of("x").coordinator.journal
+        journal.add(Deleted(list(undo)))
+        journal.flush_now()
         cluster.advance(10)
         with patch.object(*fault_point("raft.loss-term-of-election"), lambda raft: raft.term):
             cluster.move_coordinator("x", self.third)
@@ -369,8 +370,8 @@ def test_write_that_is_lost_after_the_preparing_record_is_never_committed(coordi
         client = cluster.client(scene.coordinator)
         identity = {"producer_id": producer.producer_id, "producer_epoch": producer.epoch}
         number = client.send(ApiKey.END_TXN, 5, transactional_id="x", committed=True, **identity)
-        store = cluster.shard_of("x").store
-        cluster.run_until(lambda: any(one.value["state"] == "PREPARING" for _, one in store.scan(keys.TXNS)))
+        table = cluster.shard_of("x").coordinator.table
+        cluster.run_until(lambda: any(one.state == "PREPARING" for one in table))
         cluster.advance(20)
         scene.reboot(scene.leader, scene.third, *([scene.coordinator] if coordinator_too else []))
         cluster.advance(5000)

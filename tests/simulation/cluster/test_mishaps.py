@@ -19,7 +19,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
     write_more,
 )
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
-from txn.messages import Resolve
+from txn.messages import Resolve, Scope
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -62,7 +62,7 @@ def test_late_message_about_a_lost_transaction_causes_no_duplicate_in_the_next(s
     list(one.add([scene.place]))
     assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none
     cluster.advance(50)
-    late = Resolve(scene.group, 0, [], [(one.producer_id, one.epoch, 1)])
+    late = Resolve(scene.group, Scope(scene.group, b"", 0, 0, 0), [(one.producer_id, one.epoch, 1)], False)
     cluster.members[scene.controller].transactions.exchange.send(late)
     cluster.advance(50)
     assert one.produce(scene.place, [b"once"], sequence=0) is ErrorCode.none

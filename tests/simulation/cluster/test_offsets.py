@@ -20,7 +20,13 @@ from tests.simulation.cluster.harness.sim_ranges import (
     topic_ranges,
 )
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lags
-from tests.simulation.cluster.harness.sim_transactors import GivenUp, Transactor, all_seen, read_committed
+from tests.simulation.cluster.harness.sim_transactors import (
+    GivenUp,
+    Transactor,
+    all_seen,
+    headers,
+    read_committed,
+)
 from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member, committed
 from txn import keys
@@ -161,8 +167,10 @@ class Scene:
 
         def is_clean():
             shards = self.cluster.serving_shards()
-            prefixes = keys.TXNS, keys.PENDING_OFFSETS, keys.VOTES
-            return shards is not None and not any(one.store.count(at) for one in shards for at in prefixes)
+            prefixes = keys.PENDING_OFFSETS, keys.VOTES
+            return not headers(self.cluster) and not any(
+                one.store.count(at) for one in shards for at in prefixes
+            )
 
         self.cluster.run_until(is_clean, max_ms=20_000)
 

@@ -206,7 +206,7 @@ def test_read_waits_until_a_new_coordinator_has_decided_an_acknowledged_commit(a
         scene = Scene()
         scene.write(b"second")
         # The coordinator acknowledges the commit, and loses its leadership before it writes COMMITTED.
-        with patch.object(CommitProtocol, "finish_commit"):
+        with patch.object(CommitProtocol, "publish"):
             scene.end()
         scene.withhold_outcomes(None, also=[Prepare])
         scene.cluster.move_coordinator("x", scene.third)

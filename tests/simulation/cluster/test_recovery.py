@@ -50,7 +50,6 @@ from tests.simulation.cluster.test_moves import written
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut, SimDisk
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -278,8 +277,10 @@ def test_prepared_transaction_with_a_lost_range_is_aborted():
     )
 
     def is_prepared():
-        found = [one for _, one in store.scan(keys.TXNS) if one.value["state"] in ("PREPARING", "COMMITTED")]
-        return any(one.version <= store.durable_lsn for one in found)
+        found = [
+            one for one in cluster.shard_of("x").coordinator.table if one.state in ("PREPARING", "COMMITTED")
+        ]
+        return any(one.lsn <= store.durable_lsn for one in found)
 
     cluster.run_until(is_prepared)
     here = [n for n in PARTITIONS if cluster.leader("t", n)[0] == 0]
@@ -362,6 +363,7 @@ def test_inspection_does_not_modify_the_data_directory():
     cluster = SimRanges(4)
     cluster.create_topic("t", 3)
     written(cluster, "t", 3)
+    cluster.whole()
     lose_all_but(cluster, 1)
     before = contents(cluster.disks[1])
     recovery = recovery_of(cluster, 1)

@@ -13,6 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from broker.coordinator import range_term, shard_log, trimming
+from broker.coordinator.journal import RangeJournal
 from broker.metadata.records import directory
 from raftish.core.raft import NotNow
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
@@ -20,9 +21,11 @@ from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.simulation.cluster.mutants import shard_mutants
 from tests.support.campaigns import campaign_size
 from tests.support.sim.disk import PowerCut
+from tests.support.sim.internals import header_count, replayed
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic
-from txn.store import Delete, Options, OutcomeUnknown, Put, StoreFailed, TryAgain
+from txn.coordinator.coordinator import Coordinator
+from txn.store import Delete, OutcomeUnknown, Put, StoreFailed
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import parse_header
 from wire.records.encoding import Record, build_batch
@@ -95,8 +98,9 @@ def test_a_record_is_an_ordinary_record_batch(size):
     header, encoded = shard_log.encode(7, 9, [b"a" * size, b"b"], 1234)
     assert header == parse_header(encoded)
     key = (7).to_bytes(8) + (9).to_bytes(8)
-    assert encoded == build_batch([Record(key, b"a" * size + b"b", timestamp=1234)])
-    assert shard_log.decode(encoded) == ((7, 9), b"a" * size + b"b")
+    value = b"\xdd\0\0\0\2" + b"a" * size + b"b"
+    assert encoded == build_batch([Record(key, value, timestamp=1234)])
+    assert shard_log.decode(encoded) == ((7, 9), value)
 
 
 # A single broker.
@@ -195,7 +199,7 @@ def test_only_used_shards_are_loaded_and_one_step_reads_little():
         shard_log, "decode", lambda batch: turns.append(world.scheduler.turns) or decode(batch)
     ):
         world.kill()
-    assert [shard.number for shard in world.member.shards] == [world.member.shards.number_of(KEY)]
+    assert {shard.number for shard in world.member.shards} == {0, world.member.shards.number_of(KEY)}
     assert len(content(world.store_of(KEY))) == 40
     assert max(map(turns.count, turns)) <= 3
 
@@ -225,28 +229,25 @@ def test_a_shard_may_use_the_disk_reserve_and_waits_while_even_that_is_gone():
     world.disk.fail("allocate", world.coordinator_log, error=28, times=1_000_000)
     store.when_durable(store.apply([Put(PREFIX, bytes(1_000_000))]).lsn, results.append)
     world.scheduler.advance(100)
-    assert (results, store.takes()) == ([], False)
+    assert (results, world.shard_of(KEY).is_active_leader) == ([], False)
     world.disk.stop_failing()
     world.scheduler.advance(100)
-    assert (results, store.takes()) == ([None], True)
+    assert (results, world.shard_of(KEY).is_active_leader) == ([None], True)
 
 
 @pytest.mark.parametrize("v2", [False, True])
-def test_a_join_that_the_store_refuses_is_repeated_by_the_participant(v2):
+def test_a_join_that_finds_the_journal_stalled_is_repeated_by_the_participant(v2):
     world = SimNode()
     create_topic(world.client(), "t", 1)
     producer = Producer(world.client(), KEY, v2=v2)
     assert producer.init() is ErrorCode.none
-    joins = world.coordinator_of(KEY)._joins
-    record, refusals = joins._record_accepted, [TryAgain(), TryAgain()]
+    receive, refusals = Coordinator.receive, [True, True]
 
-    def record_unless_refused():
-        if not refusals:
-            return record()
-        with patch.object(joins._store, "apply", side_effect=refusals.pop()):
-            return record()
+    def receive_while_stalled(*args):
+        with patch.object(RangeJournal, "is_stalled", refusals and refusals.pop()):
+            receive(*args)
 
-    with patch.object(joins, "_record_accepted", record_unless_refused):
+    with patch.object(Coordinator, "receive", receive_while_stalled):
         assert producer.send("t", {0: [b"v"]}) == {0: ErrorCode.none}
     assert not refusals
     world.kill()
@@ -254,7 +255,7 @@ def test_a_join_that_the_store_refuses_is_repeated_by_the_participant(v2):
     assert producer.end() is ErrorCode.none
 
 
-def test_a_load_that_takes_several_batches_continues_when_the_disk_has_space_again():
+def test_a_load_that_takes_several_records_continues_when_the_disk_has_space_again():
     world = SimNode()
     create_topic(world.client(), "t", 1)
     for number in range(40):
@@ -264,16 +265,16 @@ def test_a_load_that_takes_several_batches_continues_when_the_disk_has_space_aga
     world.scheduler.advance(1_000)
     start = range_term.RangeTerm._start
 
-    def start_on_a_full_disk(term, *args):
-        with patch.object(term.replica, "append", side_effect=KafkaError(ErrorCode.kafka_storage_error)):
-            return start(term, *args)
+    async def start_on_a_full_disk(term, *args):
+        full = patch.object(term.replica, "append", side_effect=KafkaError(ErrorCode.kafka_storage_error))
+        full.start()
+        world.scheduler.call_later(100, full.stop)
+        await start(term, *args)
 
-    with (
-        patch.object(range_term, "_OPTIONS", Options(max_batch_bytes=100_000)),
-        patch.object(range_term.RangeTerm, "_start", start_on_a_full_disk),
-    ):
+    with patch.object(range_term.RangeTerm, "_start", start_on_a_full_disk):
         world.cut_power()
-        assert world.coordinator_of(KEY).open.count == 0
+    world.scheduler.advance(1_000)
+    assert header_count(world) == len(replayed(world).transactions) == 0
 
 
 # A cluster.
@@ -340,7 +341,7 @@ def test_a_follower_keeps_its_segments_until_it_has_flushed_their_copy():
     slow = next(node for node in cluster.names if node != cluster.coordinator_of(KEY).node_id)
     replica = shard_replica(cluster.members[slow])
     state = {f"{PREFIX}{number}": bytes(100) for number in range(100)}
-    disk, journal = cluster.disks[slow], store._journal
+    disk, journal = cluster.disks[slow], cluster.shard_of(KEY).coordinator.journal
     disk.flush_delay_ms = lambda path: 15 if path.endswith(".seg") else 0.1
     with patch.object(trimming, "STEP_RECORDS", 2):
         commit(cluster.scheduler, store, *(Put(key, value) for key, value in state.items()))
@@ -383,7 +384,8 @@ def after_a_refused_proposal():
     with patch.object(
         member.host.groups[cluster.shard_group(KEY)], "propose_written", side_effect=NotNow("full")
     ):
-        shard.store.apply([Put(PREFIX + "refused", 1)])
+        shard.store.apply([Put(PREFIX + "refused", 1)], lazily=True)
+        shard.coordinator.journal.step()
         cluster.advance(1)
     shard.store.when_durable(shard.store.apply([Put(PREFIX + "next", 1)]).lsn, results.append)
     cluster.run_until(lambda: results)

@@ -7,13 +7,13 @@ from unittest.mock import patch
 import pytest
 
 from broker.config.broker_config import Limits
+from broker.coordinator.journal import RangeJournal
 from broker.coordinator.range_term import RangeTerm
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic
-from txn.store import TryAgain
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -93,15 +93,20 @@ def test_offset_fetch_for_one_group_of_another_node_gets_not_coordinator(version
 
 def test_request_with_many_keys_does_not_read_a_shard_that_moved_while_it_waited_for_another():
     cluster, owners = populated()
-    shards = cluster.members[0].shards
-    moved = next(name for name, node in owners.items() if node == 1)
-    numbers = {name: shards.number_of(name) for name in map("other{}".format, range(100))}
-    unused = next(name for name, at in numbers.items() if shards.leads(at) and shards.get(at) is None)
+    moved, loading = (next(name for name, node in owners.items() if node == wanted) for wanted in (1, 2))
     cluster.move_coordinator(moved, 0)
     client = cluster.client(0)
-    with patch.object(RangeTerm, "want"):
+    run, group = RangeTerm._run, cluster.shard_group(loading)
+
+    async def run_the_others(term):
+        if term.group.number != group:
+            await run(term)
+
+    with patch.object(RangeTerm, "_run", run_the_others):
+        cluster.members[2].leaderships.transfer_leadership(group, 0)
+        cluster.run_until(lambda: cluster.members[0].shards.is_loading)
         number = client.send(
-            ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": name, "topics": None} for name in (unused, moved)]
+            ApiKey.OFFSET_FETCH, 8, groups=[{"group_id": name, "topics": None} for name in (loading, moved)]
         )
         cluster.advance(10)
         cluster.move_coordinator(moved, 1)
@@ -187,13 +192,13 @@ def test_limits_apply_to_all_shards_of_a_node_together():
     )
 
 
-def test_expiry_resumes_when_the_store_takes_writes_again():
+def test_expiry_resumes_when_the_journal_takes_writes_again():
     world = SimNode(
         transactional_id_expiration_ms=1_000,
         transaction_remove_expired_transaction_cleanup_interval_ms=10_000,
     )
     assert Producer(world.client(), "p").init() is OK
-    with patch.object(world.store_of("p"), "apply", side_effect=TryAgain("full")):
+    with patch.object(RangeJournal, "is_stalled", True):
         world.scheduler.advance(11_000)
     assert world.coordinator_of("p").get("p") is not None
     world.scheduler.advance(100)

@@ -22,7 +22,7 @@ from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields
 from tests.support.sim.routing import key_in_shard
 from txn import keys
-from txn.coordinator.open_transactions import SPARE_SEQS
+from txn.core.table import SPARE_SEQS
 from wire.apis import APIS, ApiKey
 from wire.errors import ErrorCode
 
@@ -186,6 +186,7 @@ def test_a_request_waits_for_the_load_but_not_for_long():
     world = SimNode(flush_delay_ms=manager.LOAD_WAIT_MS / 4)
     beat = world.client().ask(ApiKey.HEARTBEAT, 4, group_id=key_in_shard(0))
     assert beat.error_code is ErrorCode.unknown_member_id
+    world = SimNode()
     world.disk.flush_delay_ms = 2 * manager.LOAD_WAIT_MS
     beat = world.client().ask(ApiKey.HEARTBEAT, 4, group_id=key_in_shard(1))
     assert beat.error_code is ErrorCode.coordinator_load_in_progress
@@ -381,7 +382,7 @@ def test_a_shard_starts_a_new_term_before_its_transaction_numbers_run_out(nodes)
     producer = Transactor(cluster, "x", "t", PARTITIONS, 2)
     producer.run(True)
     shard = cluster.shard_of("x")
-    shard.coordinator.open._next_seq = keys.seqs_of_term(shard.number, shard.term).stop - SPARE_SEQS - 2
+    shard.coordinator.table._begun = len(keys.seqs_of_term(shard.number, shard.term)) - SPARE_SEQS - 2
     for _ in range(3):
         producer.run(True)
     assert cluster.shard_of("x").term > shard.term

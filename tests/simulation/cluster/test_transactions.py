@@ -24,7 +24,6 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.mutants.txn_mutants import (
     MUTANTS,
-    does_not_retry_a_refused_store_write,
     failover_aborts_preparing_transactions,
 )
 from tests.simulation.detection import must_be_found
@@ -33,7 +32,7 @@ from tests.support.peer_messages import carried
 from txn import keys
 from txn.core.commit_protocol import CommitProtocol
 from txn.messages import Vote
-from txn.store import MetaStore, TryAgain
+from txn.store import TryAgain
 from wire.admin import multi_producer as messages
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -100,8 +99,8 @@ def test_one_node_cluster_runs_transactions_and_can_grow():
     judge(cluster, [transactor])
 
 
-def while_the_store_is_full():
-    """The store refuses the PREPARING record once, as it does during a leadership transfer."""
+def test_commit_waits_until_it_can_be_recorded():
+    """The range refuses the record with PREPARING for a while, as it does during a leadership transfer."""
     cluster = SimRanges(25)
     cluster.create_topic("t", 6)
     transactor = Transactor(cluster, "x", "t", PARTITIONS, 1)
@@ -112,12 +111,17 @@ def while_the_store_is_full():
         list(transactor.write(partition, values))
     commit = CommitProtocol.commit
 
-    def commit_while_the_store_is_full(protocol, *args, **kwargs):
-        with patch.object(MetaStore, "apply", side_effect=TryAgain("full")):
-            commit(protocol, *args, **kwargs)
+    replica = cluster.coordinator_of("x").replica_manager.replica_of(cluster.shard_group("x"))
 
-    with patch.object(CommitProtocol, "commit", commit_while_the_store_is_full):
+    def commit_while_the_range_is_held(*args):
+        commit(*args)
+        replica.hold()
+        cluster.scheduler.call_later(50, replica.resume)
+
+    began_ms = cluster.scheduler.now_ms()
+    with patch.object(CommitProtocol, "commit", commit_while_the_range_is_held):
         list(transactor.end(True))
+    assert cluster.scheduler.now_ms() - began_ms >= 50
     transactor.committed.append(wrote)
     cluster.heal()
     transactor.run(True)
@@ -125,15 +129,6 @@ def while_the_store_is_full():
         cluster.cut_power(node)
     cluster.heal()
     check([transactor], all_seen(cluster))
-
-
-def test_commit_waits_until_it_can_be_recorded():
-    while_the_store_is_full()
-    with (
-        does_not_retry_a_refused_store_write(),
-        pytest.raises(AssertionError, match="committed records are missing"),
-    ):
-        while_the_store_is_full()
 
 
 def test_topic_deleted_while_an_outcome_is_retried_regains_no_offsets():

@@ -9,10 +9,8 @@ from typing import Any
 from broker.app.cluster_node import ClusterNode
 from broker.app.environment import Environment
 from broker.config.broker_config import BrokerConfig
-from broker.coordinator.shard import CoordinatorShard
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE, claim
 from broker.net.forwarding_client import POLL_S
-from broker.replicas.raft.term_tasks import TermTasks
 from raftish.core.config import Config
 from raftish.core.messages import Message
 from raftish.net.codec import decode, encode
@@ -22,7 +20,6 @@ from tests.simulation.engine.clock import DriftingClock
 from tests.simulation.engine.loop import Process
 from tests.simulation.engine.machine import FaultyDisk, Machine, Refused, Worker
 from tests.simulation.engine.peers import Peers
-from txn.store import MetaStore
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 DISK_STALL_MS = 900
@@ -31,15 +28,15 @@ PEER_PORT = 9093
 
 def _observe_shards(member: ClusterNode, on_shard: Callable[[int, int], None]) -> None:
     """Pass the number and the loss term of each coordinator shard that the node loads to `on_shard`."""
-    make_shard = member._coordinators.make_shard
+    loss_term = member._coordinators.loss_term
 
-    def observed(
-        store: MetaStore, number: int, term: int, loss_term: int, tasks: TermTasks
-    ) -> CoordinatorShard:
-        on_shard(number, loss_term)
-        return make_shard(store, number, term, loss_term, tasks)
+    def observed(group: int, shard: int) -> int:
+        term, record = loss_term(group, shard), member.replica_manager.hosted[group].record
+        for number in range(record.first, record.last + 1):
+            on_shard(number, term)
+        return term
 
-    member._coordinators.make_shard = observed  # type: ignore[method-assign]
+    member._coordinators.loss_term = observed  # type: ignore[method-assign]
 
 
 class ClusterMachine(Machine):

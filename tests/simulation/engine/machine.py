@@ -178,7 +178,7 @@ class Machine:
         when_serving(self.member, self._recovered)
 
     def _recovered(self) -> None:
-        if any(shard.coordinator.open.count for shard in self.member.shards):
+        if any(one.table.by_deadline for one in self.member.shards.coordinators()):
             self.count("transactions that continued after a restart")
         self._ready()
 

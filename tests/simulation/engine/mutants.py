@@ -30,25 +30,30 @@ def _acknowledge_before_flush() -> list[Change]:
 
 def _commit_without_votes() -> list[Change]:
     """A commit waits for the coordinator's flush but not for the votes of the ranges (violates T2)."""
-    from txn.core.votes import Votes
+    from txn.core.commit_protocol import CommitProtocol
 
-    ask = Votes._ask
+    collect_votes = CommitProtocol.collect_votes
 
-    def hasty(self: Any, ballot: Any, joined: Any) -> None:
-        ask(self, ballot, joined)
-        self._complete(ballot, joined.id)
+    def hasty(self: Any, transactions: Any) -> None:
+        collect_votes(self, transactions)
+        for joined, batch in list(self._votes.waiting.items()):
+            self._votes.answer(joined, None, list(batch))
 
-    return [(Votes, "_ask", hasty)]
+    return [(CommitProtocol, "collect_votes", hasty)]
 
 
 def _recovery_without_votes() -> list[Change]:
     """A new coordinator commits a PREPARING transaction without sending Prepare again (violates T3)."""
+    from tests.simulation.cluster.mutants.txn_mutants import _deciding_inherited_commits
     from txn.core.commit_protocol import CommitProtocol
 
-    def hasty(self: Any, transaction: Any, done: Any, *, refused_ops: Any) -> None:
-        self._decide(transaction, done, refused_ops, None, None)
-
-    return [(CommitProtocol, "recover", hasty)]
+    return [
+        (
+            CommitProtocol,
+            "collect_votes",
+            _deciding_inherited_commits(lambda self, one: self._on_voted([one])),
+        )
+    ]
 
 
 def _reboot_unnoticed() -> list[Change]:
@@ -113,7 +118,7 @@ def _no_epoch_check() -> list[Change]:
     from txn.core.identities import Identities
 
     def holder(self: Any, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> Any:
-        held = self._ids.get(name)
+        held = self.by_name.get(name)
         return (
             real(self, name, held.producer_id, held.epoch, aborting=aborting)
             if held
@@ -126,14 +131,10 @@ def _no_epoch_check() -> list[Change]:
 
 def _init_without_fence() -> list[Change]:
     """InitProducerId returns the current epoch instead of bumping it."""
-    from txn.core.identities import Identities
+    from txn.transaction import TransactionalId
 
-    bump = Identities.bump
-
-    def none(self: Any, held: Any, by: int = 1, *, previous: Any = None) -> None:
-        bump(self, held, 0, previous=previous)
-
-    return [(Identities, "bump", none)]
+    bump = TransactionalId.bump
+    return [(TransactionalId, "bump", lambda self, by=1: bump(self, 0))]
 
 
 def _no_duplicates_known() -> list[Change]:
@@ -194,19 +195,19 @@ def _compaction_of_undecided() -> list[Change]:
 
 def _group_commit_with_a_loser() -> list[Change]:
     """A multi-producer transaction also commits the members that were not chosen."""
-    from txn.multi_producer.excluded_members import ExcludedMembers
+    from tests.support.fault_points import fault_point
+    from txn.records import State
 
-    def spare(self: Any, group: Any, losers: Any) -> None:
-        from txn.transaction import State
+    point = fault_point("multi-producer.exclude-members")
+    exclude_members = point.function
 
-        for one in losers:
+    def spare(self: Any, group: Any) -> None:
+        for one in list(group.members.values()):
             if one.state is State.PREPARED:
-                self._ending.finish_commit(one)
-                group.members.pop(one.key, None)
-        discard(self, group, [one for one in losers if one.state is not State.COMMITTED])
+                self._protocol.publish([group.members.pop(one.key)], State.PREPARED)
+        exclude_members(self, group)
 
-    discard = ExcludedMembers.discard
-    return [(ExcludedMembers, "discard", spare)]
+    return [(*point, spare)]
 
 
 def _partitions_shown_one_by_one() -> list[Change]:

@@ -10,6 +10,8 @@ A script is a sequence of words:
     enlist          join the client's attempt at a multi-producer transaction
     choose:ab       commit that attempt with the members a and b
     discard         abort that attempt
+    force           abort the transaction of the id, as an administrator
+    expire          let the deadlines pass
     read:t0         read a place with `read_committed`
     |               the exploration begins here; what precedes it runs without faults
 """
@@ -141,6 +143,9 @@ class Client(Process):
             self.report(*EXCUSED)  # The other members are fenced.
             winners = tuple((name, producer_id(name), 0) for name in argument)
             self._request(COORDINATOR, word, self._attempt, winners)
+        elif word in ("force", "expire"):
+            self.report(*EXCUSED)
+            self._request(COORDINATOR, word)
         elif word == "read":
             self._request(argument, word)
         elif word not in ("", "|"):

@@ -29,6 +29,9 @@ from txn.store import MetaStore
 class Position(int):
     """A log sequence number. Its fingerprint is its distance from the commit index."""
 
+    def __add__(self, other: int) -> Position:
+        return Position(super().__add__(other))
+
 
 class Round(int):
     """The number of a barrier. Its fingerprint is its distance from the last completed one."""
@@ -40,7 +43,7 @@ class Constant:
     label: Hashable = None
 
 
-_PLAIN = frozenset({int, str, bytes, bool, type(None)})
+_PLAIN = frozenset({int, str, bytes, bool, range, type(None)})
 _IGNORED = (float, TransactionStats, TxnConfig, MetaStore)
 _Visit = Callable[["_Walk", Any], None]
 

@@ -11,6 +11,7 @@ current leaders have committed.
     ("read", transaction, place, values)    a read that began after the transaction was known as committed
     ("preparing", key, scopes, is durable, is member)       a PREPARING record was committed
     ("vote", key, topic id, partition, term, loss term)     a Prepare entry was committed
+    ("withdrawn", key)                      the coordinator that wrote PREPARING has committed an abort
     ("outcome", key, is committed)          a coordinator acted on this outcome
     ("resolved", topic, key, is committed)  a range applied this outcome to writes
     ("deleted", topic)
@@ -129,8 +130,9 @@ def _check_outcomes(of: defaultdict[str, set[Fact]]) -> None:
     for key, is_committed in outcomes:
         if (key, not is_committed) in outcomes:
             raise Violation(f"T4: the outcome of {key} has changed")
+        # For each record whose participants have all voted yes: whether the transaction may abort nevertheless.
         unanimous = [
-            is_member
+            is_member or (not is_durable and (key,) in of["withdrawn"] and bool(of["excused"]))
             for prepared, scopes, is_durable, is_member in of["preparing"]
             if prepared == key and all(voted_yes(key, scope, is_durable) for scope in scopes)
         ]

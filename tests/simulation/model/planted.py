@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from unittest.mock import patch
 
 from broker.metadata import succession
@@ -11,12 +12,12 @@ from storage.segment.producers import ProducerStates
 from tests.simulation.cluster.mutants import offset_mutants, reshape_mutants, two_phase_mutants, txn_mutants
 from tests.simulation.detection import Mutant
 from tests.support.fault_points import fault_point
-from txn.core import votes
+from txn.core import commit_protocol
 from txn.core.commit_protocol import CommitProtocol
-from txn.core.identities import Identities
-from txn.keys import shard_of_seq
-from txn.messages import Resolved, Vote
 from txn.multi_producer.state import MultiProducerTransaction
+from txn.records import State
+from txn.store import Delete
+from txn.transaction import TransactionalId
 
 
 def votes_when_replicated():
@@ -25,23 +26,14 @@ def votes_when_replicated():
 
     def mutant(self, request, reply):
         prepare(self, request, reply)
-        key, joined = request.key, request.joined
-        vote = Vote(
-            shard_of_seq(key[2]),
-            self.scope.id,
-            key,
-            joined.id,
-            joined.term,
-            self._log.loss_term(),
-            self.scope[2:4],
-        )
+        vote = txn_mutants._early_vote(self, request)
         self._log.replica.when_replicated(lambda _: reply(vote))
 
     return patch.object(*fault_point("participant.prepare"), mutant)
 
 
 def counts_every_vote_as_yes():
-    return patch.object(votes, "may_have_lost", lambda term, loss_term: False)
+    return patch.object(commit_protocol, "may_have_lost", lambda term, loss_term: False)
 
 
 def acknowledges_writes_from_memory():
@@ -56,22 +48,15 @@ def acknowledges_writes_from_memory():
     return patch.object(*fault_point("produce.wait"), mutant)
 
 
-def answers_without_confirming_the_leadership():
-    return patch.object(
-        *fault_point("shard.confirm-leadership"), lambda self, lsn, barriers, done: done(None)
-    )
-
-
 def confirms_outcomes_when_replicated():
     """The shard deletes a transaction's record although a range may still lose its Outcomes entry."""
+    confirm = fault_point("participant.outcomes-committed").function
     write_outcomes = fault_point("participant.write-outcomes").function
 
     def mutant(self):
-        answers = [
-            (reply, Resolved(one.shard, self.scope.id, one.committed)) for one, reply in self._resolves
-        ]
+        commits = [one for one in self._resolves if one[0].committed]
         write_outcomes(self)
-        self._log.replica.when_replicated(lambda _: [reply(resolved) for reply, resolved in answers])
+        self._log.replica.when_replicated(partial(confirm, self, commits, []))
 
     return patch.object(*fault_point("participant.write-outcomes"), mutant)
 
@@ -100,22 +85,20 @@ def snapshots_omit_unresolved_transactions():
 
 def does_not_record_a_waiver():
     return patch.object(
-        *fault_point("votes.waive"), lambda self, ballot, joined: self._complete(ballot, joined.id)
+        *fault_point("commit-protocol.voter-gone"), lambda self, transaction, joined, is_lost: None
     )
 
 
 def does_not_fence_the_previous_producer():
-    bump = Identities.bump
-    return patch.object(
-        Identities, "bump", lambda self, held, by=1, previous=None: bump(self, held, 0, previous=previous)
-    )
+    bump = TransactionalId.bump
+    return patch.object(TransactionalId, "bump", lambda self, by=1: bump(self, 0))
 
 
 def is_never_durable():
     configure = fault_point("coordinator.configure-id").function
 
-    def mutant(self, held, request):
-        configure(self, held, request)
+    def mutant(self, held, request, named):
+        configure(self, held, request, named)
         held.durable = False
 
     return patch.object(*fault_point("coordinator.configure-id"), mutant)
@@ -126,33 +109,37 @@ def recovers_every_member_as_chosen():
 
 
 def deletes_the_decision_before_the_winners_are_recorded():
-    finish_commit = CommitProtocol.finish_commit
+    finish_commit = fault_point("multi-producer.finish-commit").function
 
-    def mutant(self, transaction, recorded=lambda: None):
-        finish_commit(self, transaction)
-        recorded()
+    def mutant(self, group, *others):
+        self._stores.of(group.sink).apply([Delete(group.key)])
+        finish_commit(self, group, *others)
 
-    return patch.object(CommitProtocol, "finish_commit", mutant)
+    return patch.object(*fault_point("multi-producer.finish-commit"), mutant)
 
 
-def keeps_the_decision_if_the_store_is_stalled():
+def keeps_the_decision_if_the_journal_is_stalled():
     free = fault_point("multi-producer.free").function
 
     def mutant(self, group):
-        if self._store.takes():
-            free(self, group)
-        else:
+        if self._journal.is_stalled:
             del self._groups[group.sink, group.batch]
             group.resume()
+        else:
+            free(self, group)
 
     return patch.object(*fault_point("multi-producer.free"), mutant)
 
 
-def serves_an_id_while_its_member_is_excluded():
-    def mutant(self, held, transaction, done):
-        self._ending.abort(transaction, self._ids.record_ops(held), done)
+def forces_the_abort_of_any_commit():
+    return patch.object(
+        CommitProtocol, "may_force_abort", lambda self, one: one.state in (State.OPEN, State.PREPARING)
+    )
 
-    return patch.object(*fault_point("excluded-members.abort-voted"), mutant)
+
+def keeps_the_epoch_when_it_stops_waiting():
+    end_abort = fault_point("commit-protocol.end-abort").function
+    return patch.object(*fault_point("commit-protocol.stop-waiting"), end_abort)
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +158,7 @@ PLANTED = [
     Planted("shard-ignores-loss", txn_mutants.ignores_the_loss_of_metadata, "join-again-v2", "T1"),
     Planted("ack-before-majority", acknowledges_writes_from_memory, "join-again-v2", "T1"),
     Planted("join-from-memory", txn_mutants.verifies_writes_before_replication, "join-again-v2", "T1"),
-    Planted("repeat-from-memory", answers_without_confirming_the_leadership, "deposed-v1", "T1"),
+    Planted("repeat-from-memory", txn_mutants.answers_retries_from_memory, "deposed-v1", "T1"),
     Planted(
         "abort-without-close", txn_mutants.answers_an_abort_before_the_participants_have_it, "abort-v1", "T1"
     ),
@@ -200,6 +187,9 @@ PLANTED = [
         "kept-transaction-aborted", two_phase_mutants.failover_aborts_kept_transactions, "two-phase-v2", "C1"
     ),
     Planted("orphan-stays", txn_mutants.never_asks_about_orphans, "join-again-v2", "T9"),
+    Planted("forced-inherited", forces_the_abort_of_any_commit, "forced-abort-v2", "T1"),
+    Planted("forced-durable", forces_the_abort_of_any_commit, "forced-durable-v2", "T1"),
+    Planted("unfenced-late-outcome", keeps_the_epoch_when_it_stops_waiting, "late-outcome-v1", "T1"),
     # Bugs that the model checker has found.
     Planted(
         "decision-deleted-early",
@@ -207,6 +197,7 @@ PLANTED = [
         "stalled-choice-v1",
         "T10",
     ),
-    Planted("decision-never-deleted", keeps_the_decision_if_the_store_is_stalled, "stalled-choice-v1", "T9"),
-    Planted("epoch-overwritten", serves_an_id_while_its_member_is_excluded, "stalled-exclusion-v1", "T7"),
+    Planted(
+        "decision-never-deleted", keeps_the_decision_if_the_journal_is_stalled, "stalled-choice-v1", "T9"
+    ),
 ]

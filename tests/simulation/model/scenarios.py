@@ -95,6 +95,14 @@ _add(
     replace(_SUCCESSOR, words="| init"),
 )
 
+# The coordinator aborts a commit that it has not decided, or stops waiting for the participants of an abort (T3).
+_ADMINISTRATOR = Script("o", "| force", transactional_id="a", after=())
+_DEADLINE = replace(_ADMINISTRATOR, words="| expire")
+_add("forced-abort", "v1 v2", "init t0 | commit", _ADMINISTRATOR)
+_add("forced-durable", "v2", Script("a", "init t0 | commit", durable=True), _ADMINISTRATOR, faults=0)
+_add("late-vote", "v1 v2", "init t0 | commit", _DEADLINE, kinds=Fault.DELAY)
+_add("late-outcome", "v1", "init t0 | abort t0 commit", _DEADLINE, kinds=Fault.DELAY)
+
 # Durable transactions and KIP-939.
 _add(
     "durable",

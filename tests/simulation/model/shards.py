@@ -1,4 +1,4 @@
-"""The leader of a coordinator shard: the product's store, coordinator and consumer offsets.
+"""The leader of a coordinator shard: the product's coordinator, store and consumer offsets.
 
 Shard 0 coordinates all transactions. The one consumer group is on the shard that the scenario names.
 """
@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from broker.coordinator import shard_log
 from broker.coordinator.offset_participant import OffsetParticipant
 from broker.groups.pending_offsets import Offset, PendingOffsets
 from broker.replicas.transactions.exchange import Exchange
@@ -19,15 +20,16 @@ from tests.simulation.model.oracle import Value, View, Violation
 from tests.simulation.model.process import Address, Callback, Envelope, Input, Leader, Request, Response
 from tests.support.fault_points import fault_point
 from txn import keys
-from txn.coordinator.load import load_coordinator
+from txn.coordinator.coordinator import Coordinator
+from txn.coordinator.load import load
+from txn.core import node
 from txn.core.identities import InitRequest
+from txn.core.journal import ShardStores
 from txn.core.node import TxnConfig
+from txn.core.replay import Replay
 from txn.core.stats import TransactionStats
 from txn.messages import Committed, Resolve, Scope, Status, ToCoordinator, ToParticipant
-from txn.store import MetaStore, TryAgain
-from txn.store.core.ops import Record
-from txn.store.core.schema import Options
-from txn.store.core.state import Batch, State
+from txn.records import Change, IdRecord, Loaded, Moved, State, StoreBatch, Waived
 from wire.errors import ErrorCode, KafkaError
 
 COORDINATOR = keys.shard_participant(0)
@@ -35,9 +37,9 @@ GROUP = "g"
 """The consumer group, and the place to which clients write offsets."""
 SINK = "sink"
 TIMEOUT_MS = 10_000
+LATE_MS = 1_000_000
 
 _CONFIG = TxnConfig(two_phase_commit=True)
-_OPTIONS = Options()
 _STATS = TransactionStats()
 _CONSUMED = UUID(int=1)
 
@@ -47,21 +49,45 @@ def producer_id(transactional_id: str) -> int:
 
 
 class Stored(Constant):
-    """A value in the log."""
+    """Changes as the product encodes them."""
 
-    def __init__(self, value: Any) -> None:
-        self.value = value
-        self.label = repr(value)
+    def __init__(self, *changes: Change) -> None:
+        self.label = shard_log.encode_changes(changes)
+
+    def changes(self) -> list[Change]:
+        return shard_log.changes(shard_log.encode(0, 0, [self.label], 0)[1])
+
+
+class CommittedLog(Constant):
+    """The committed part of the journal, as a replay of it and as a trimmed copy."""
+
+    def __init__(self, shard: int, stored: Stored) -> None:
+        self.shard = shard
+        self.replay = Replay([shard])
+        self.replay.apply(stored.changes())
+        self.values = self.replay.stores.setdefault(shard, {})
+
+    def copy(self) -> Stored:
+        return Stored(
+            Loaded(self.replay.term),
+            *(one.record() for _, one in sorted(self.replay.ids.items())),
+            *(one.header() for _, one in sorted(self.replay.transactions.items())),
+            StoreBatch(self.shard, dict(sorted(self.values.items())), []),
+        )
+
+    @property
+    def label(self) -> bytes:
+        return self.copy().label
 
 
 class Entry(NamedTuple):
-    changes: list[tuple[str, Stored | None]]
+    stored: Stored
     layout: Layout
     """The next leader knows at least the metadata that this one knew at its last write."""
 
 
 class Journal:
-    """Stands in for `ShardJournal`, and uses its rule for confirming the leadership."""
+    """Stands in for `RangeJournal`, and uses its rule for confirming the leadership. Each `add` is a record."""
 
     failure = None
 
@@ -78,14 +104,19 @@ class Journal:
     def _barriers_completed(self) -> Round:
         return self._leader.completed_round
 
-    def begin(self) -> Position:
-        if self._leader.is_stalled:
-            raise TryAgain("the shard takes no writes at the moment")
-        return Position(self._leader.end + 1)
+    @property
+    def lsn(self) -> Position:
+        return self._leader.end
 
-    def append(self, batch: Batch, payload: bytes) -> None:
-        changes = [(key, new and Stored(new.value)) for key, _, new in batch.effects]
-        self._leader.append(Entry(changes, self._leader.routes.layout))
+    @property
+    def is_stalled(self) -> bool:
+        return self._leader.is_stalled
+
+    def add(self, *changes: Change) -> Position:
+        return self._leader.append(Entry(Stored(*changes), self._leader.routes.layout))
+
+    def in_next_step(self, work: Callable[[], None]) -> None:
+        self._leader.loop.call_soon(work)
 
     def flush_now(self) -> None:
         """The explorer decides when entries commit."""
@@ -142,34 +173,29 @@ class ShardLeader(Leader):
         has_offsets: bool,
         term: int,
         loss_term: int,
-        records: dict[str, Stored],
+        stored: Stored,
         layout: Layout,
         is_restart: bool = False,
     ) -> None:
         super().__init__(group, term, loss_term)
         self.is_stalled = False
-        self.records = dict(sorted(records.items()))
+        shard = keys.shard_of_participant(group)
+        self.log, found = CommittedLog(shard, stored), CommittedLog(shard, stored)
+        self._inherited = {
+            key for key, one in found.replay.transactions.items() if one.state is State.PREPARING
+        }
         self._written_layout = layout
         self.routes = Routes(self, layout)
         self._journal = Journal(self)
-        loaded = {key: Record(stored.value, self.committed) for key, stored in records.items()}
-        state = State(max_key_bytes=_OPTIONS.max_key_bytes, records=loaded, lsn=self.committed)
-        self._store = store = MetaStore(_OPTIONS, state, self._journal)
         self._coordinator = self._pending = self._offsets = None
         if group == COORDINATOR:
-            self._coordinator = load_coordinator(
-                store,
-                self.loop,
-                self.routes,
-                _CONFIG,
-                shard=0,
-                term=term,
-                loss_term=loss_term,
-                totals=Node(),
-                producer_ids=Node(),
-                stats=_STATS,
-                joins_may_survive=not is_restart,
-            )
+            services = node.Node(_CONFIG, self.routes, Node(), Node(), _STATS, lambda _: 0)
+            self._coordinator = Coordinator(self._journal, self.loop, services, range(1), term)
+        stores = self._coordinator.stores if self._coordinator else ShardStores(self._journal, None)
+        stores.load(shard, found.values)
+        self._store = store = stores[shard]
+        if self._coordinator:
+            load(self._coordinator, found.replay, loss_term, joins_may_survive=not is_restart)
         if has_offsets:
             self._pending = PendingOffsets(store, self.loop, term, loss_term)
             self._offsets = OffsetParticipant(
@@ -185,7 +211,7 @@ class ShardLeader(Leader):
         self.commit_all()
 
     def successor(self, loss_term: int, is_restart: bool) -> Callable[[], Leader]:
-        arguments = self.term + 1, loss_term, self.records.copy(), self._written_layout, is_restart
+        arguments = self.term + 1, loss_term, self.log.copy(), self._written_layout, is_restart
         return partial(ShardLeader, self.address.name, self._offsets is not None, *arguments)
 
     def steps(self) -> list[Input]:
@@ -202,42 +228,56 @@ class ShardLeader(Leader):
 
     def apply(self, entry: Entry) -> None:
         self._written_layout = entry.layout
-        forgotten = []
-        for key, stored in entry.changes:
-            if stored is None:
-                deleted = self.records.pop(key)
-                if key.startswith(keys.TXN_GROUPS):
-                    forgotten = deleted.value["winners"]
-                continue
-            before, self.records[key] = self.records.get(key), stored
-            if key.startswith(keys.TXIDS) and before and before.value["epoch"] > stored.value["epoch"]:
-                raise Violation(f"T7: the epoch of {key} goes back")
-            if key.startswith(keys.VOTES):
-                self.report("vote", keys.parse_txn(key), b"", 0, *stored.value)
-            elif key.startswith(keys.TXNS):
-                header = stored.value
-                if header["state"] == "PREPARING":
-                    scopes = tuple(Scope(*one) for one in header["joined"])
+        replay = self.log.replay
+        for change in entry.stored.changes():
+            self._check(change)
+            replay.apply([change])
+            changed = (
+                change.keys
+                if isinstance(change, Moved)
+                else [change.key]
+                if isinstance(change, Waived)
+                else []
+            )
+            for one in map(replay.transactions.get, changed):
+                if one.state is State.PREPARING:
                     self.report(
-                        "preparing", keys.parse_txn(key), scopes, header["durable"], bool(header["member"])
+                        "preparing", one.key, tuple(one.joined.values()), one.durable, bool(one.membership)
                     )
-                elif header["state"] in ("COMMITTED", "ABORTED"):
-                    self.report("outcome", keys.parse_txn(key), header["state"] == "COMMITTED")
-        self.records = dict(sorted(self.records.items()))
-        for _, *producer in forgotten:
-            for key, stored in self.records.items():
-                if key.startswith(keys.txn((*producer, 0))[:-20]) and stored.value["state"] == "PREPARING":
+                    continue
+                if (
+                    change.expected is State.PREPARING
+                    and one.state is State.ABORTED
+                    and one.key not in self._inherited
+                ):
+                    self.report("withdrawn", one.key)
+                self.report("outcome", one.key, one.state is State.COMMITTED)
+            for key, value in change.puts.items() if isinstance(change, StoreBatch) else ():
+                if key.startswith(keys.VOTES):
+                    self.report("vote", keys.parse_txn(key), b"", 0, *value)
+
+    def _check(self, change: Change) -> None:
+        replay = self.log.replay
+        if isinstance(change, IdRecord) and replay.ids.get(change.name, change).epoch > change.epoch:
+            raise Violation(f"T7: the epoch of {change.name} goes back")
+        for key in change.deletes if isinstance(change, StoreBatch) else ():
+            winners = self.log.values[key]["winners"] if key.startswith(keys.TXN_GROUPS) else ()
+            for one in replay.transactions.values():
+                if [one.transactional_id, *one.key[:2]] in winners and one.state is State.PREPARING:
                     raise Violation(
-                        f"T10: the record that commits {key} is deleted before that of the member is written"
+                        f"T10: {key} is deleted before the outcome of its member {one.key} is written"
                     )
 
     def view(self) -> View:
         offsets = keys.PENDING_OFFSETS, keys.group_offsets(GROUP)
-        kept = {_value(stored.value) for key, stored in self.records.items() if key.startswith(offsets)}
-        temporary = keys.TXNS, keys.TXN_GROUPS, keys.PENDING_OFFSETS, keys.VOTES
-        left: list[Any] = [key for key in self.records if key.startswith(temporary)]
+        kept = {_value(value) for key, value in self.log.values.items() if key.startswith(offsets)}
+        temporary = keys.TXN_GROUPS, keys.PENDING_OFFSETS, keys.VOTES
+        left: list[Any] = [
+            *self.log.replay.transactions,
+            *(key for key in self.log.values if key.startswith(temporary)),
+        ]
         if self._coordinator is not None:
-            left += [held.name for held in self._coordinator.transactional_ids() if held.busy or held.open]
+            left += [held.name for held in self._coordinator.ids if held.busy or held.open]
         if self._pending is not None:
             left += self._pending.unresolved()
         return View(tuple(sorted(kept)), f"shard {self.address.name} still has {left}" if left else "")
@@ -252,14 +292,12 @@ class ShardLeader(Leader):
     # Messages.
 
     def send(self, to: Address, message: Any) -> None:
-        if isinstance(message, Committed):
-            self.report("outcome", message.key, True)
-        if isinstance(message, Resolve | Status):
-            for key in message.committed:
-                self.report("outcome", key, True)
-            # In a Status, "aborted" may also mean that the transaction was resolved long ago.
-            for key in message.aborted if isinstance(message, Resolve) else ():
-                self.report("outcome", key, False)
+        if isinstance(message, Committed | Resolve):
+            for key in message.keys:
+                self.report("outcome", key, isinstance(message, Committed) or message.committed)
+        # In a Status, "aborted" may also mean that the transaction was resolved long ago.
+        for key in message.committed if isinstance(message, Status) else ():
+            self.report("outcome", key, True)
         if to.name == self.address.name:
             self.output.local_messages.append(message)
             self.receive(Envelope(to, self.address, message))  # The exchange calls a local receiver directly.
@@ -284,6 +322,9 @@ class ShardLeader(Leader):
             response = Response(number, result.code)
         else:
             response = Response(number, ErrorCode.none, result)
+        if envelope.message.kind == "end":  # `ShardKey.confirms_leadership`
+            self.send(envelope.sender, response)
+            return
         self._journal.confirm(lsn, barriers, partial(self._confirmed, envelope.sender, response))
 
     def _confirmed(self, client: Address, response: Response, _: None) -> None:
@@ -294,19 +335,34 @@ class ShardLeader(Leader):
     def _on_init(self, request: Request, reply: Any, timeout_ms: int, two_phase: bool, keep: bool) -> None:
         name = request.transactional_id
         init = InitRequest(name, timeout_ms, *request.producer, two_phase, keep, owner=name)
-        self._coordinator.init_producer(init, reply)
+        self._coordinator.ids.init_producer(init, reply)
 
     def _on_add(self, request: Request, reply: Any, place: str) -> None:
         admission, name = self._coordinator.admission, request.transactional_id
         if place == GROUP:
-            admission.add_offsets(name, *request.producer, GROUP, reply)
+            admission.add(name, *request.producer, (), (GROUP,), reply)
         else:
-            admission.add_partitions(name, *request.producer, [(place[0], int(place[1]))], reply)
+            admission.add(name, *request.producer, [(place[0], int(place[1]))], (), reply)
 
     def _on_end(self, request: Request, reply: Any, commit: bool) -> None:
-        self._coordinator.ends.end(
-            request.transactional_id, *request.producer, commit, reply, bump=request.v2
-        )
+        self._coordinator.end(request.transactional_id, *request.producer, commit, reply, bump=request.v2)
+
+    def _on_force(self, request: Request, reply: Any) -> None:
+        """An administrator aborts the id's transaction."""
+
+        def ended(error: KafkaError | None) -> None:
+            if error is None:
+                self.report("outcome", key, False)
+            reply(None)
+
+        transaction = self._coordinator.get(request.transactional_id).open
+        key = transaction.key if transaction else (0, 0, 0)
+        self._coordinator.abort_by_administrator(key, ended)
+
+    def _on_expire(self, request: Request, reply: Any) -> None:
+        """The clock jumps beyond the deadlines of the transactions that have begun."""
+        self.loop.clock_ms = max(self.loop.clock_ms, LATE_MS)
+        reply(None)
 
     def _on_enlist(self, request: Request, reply: Any, attempt: str) -> None:
         member = request.transactional_id, *request.producer

@@ -21,7 +21,7 @@ from tests.simulation.model.machines import Local, Machines, Move
 from tests.simulation.model.oracle import EXCUSED, LOSS, Fact, History, Violation
 from tests.simulation.model.process import Delay, Input, Response
 from tests.simulation.model.ranges import RangeLeader, Snapshot, children
-from tests.simulation.model.shards import COORDINATOR, GROUP, ShardLeader
+from tests.simulation.model.shards import COORDINATOR, GROUP, ShardLeader, Stored
 from txn import keys
 
 
@@ -35,7 +35,7 @@ class Fault(enum.Flag):
     RESTART = enum.auto()
     """A single broker is killed or loses power. All groups fail over at once, and no message survives."""
     STALL = enum.auto()
-    """A shard's store raises `TryAgain` for a while, as during a leadership transfer that fails."""
+    """A journal is stalled for a while, as during a leadership transfer that fails."""
     DELAY = enum.auto()
     """A message stays in the network while timers fire, for any length of time. A client's response is lost."""
     REPEAT = enum.auto()
@@ -99,7 +99,7 @@ class World:
         makers = {script.name: partial(Client, script) for script in scenario.clients}
         for group in (COORDINATOR, self._offsets):
             has_offsets = scenario.group_shard is not None and group == self._offsets
-            makers[group] = partial(ShardLeader, group, has_offsets, 1, 0, {}, layout)
+            makers[group] = partial(ShardLeader, group, has_offsets, 1, 0, Stored(), layout)
         for group, record in layout.ranges.items():
             makers[group] = partial(RangeLeader, group, record, 1, 0, Snapshot())
         state = State((None,) * len(self._slots), _NOTHING, _NOTHING, History(_NOTHING), 0)

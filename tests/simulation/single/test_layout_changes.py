@@ -11,7 +11,7 @@ import pytest
 from broker.config.broker_config import Limits
 from tests.support.campaigns import combinations, sized
 from tests.support.sim.admin import run_iterations, send
-from tests.support.sim.internals import stored_count
+from tests.support.sim.internals import header_count
 from tests.support.sim.layout import (
     Change,
     describe_layout,
@@ -34,7 +34,6 @@ from tests.support.sim.producer import (
     produce_fields,
     read_all,
 )
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -143,7 +142,7 @@ def test_an_open_transaction_passes_through_changes_and_kills(v2: bool, commit: 
         assert contents(world) == expected
         for partition in range(PARTITIONS):
             assert list_offset(world.client(), "t", partition) == len(written[partition]), "no holes"
-        assert stored_count(world, keys.TXNS) == 0, "settled in every segment, sealed or not"
+        assert header_count(world) == 0, "settled in every segment, sealed or not"
         world.cut_power(keep="none")
 
 

@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.campaigns import sized
 from tests.support.sim.disk import PowerCut
-from tests.support.sim.internals import stored_count
+from tests.support.sim.internals import header_count
 from tests.support.sim.layout import (
     Change,
     finish_changes,
@@ -26,7 +26,6 @@ from tests.support.sim.layout import (
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
 from tests.support.sim.sealed import all_resolved, committed_on_disk
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -171,7 +170,7 @@ class Story:
     def check_sidecar(self, committed: set[Producer]) -> None:
         """Once everything is resolved, the sealed segments' files give the same result."""
         self.world.scheduler.advance(5_000)
-        assert stored_count(self.world, keys.TXNS) == 0
+        assert header_count(self.world) == 0
         assert all_resolved(self.world)
         for partition in range(PARTITIONS):
             wanted = self.expected(partition, committed)
@@ -277,6 +276,6 @@ def check_after_a_power_cut(story: Story) -> None:
         for partition in range(PARTITIONS):
             story.log[partition].append((b"next", None))
     world.scheduler.advance(5_000)
-    assert stored_count(world, keys.TXNS) == 0
+    assert header_count(world) == 0
     for partition in range(PARTITIONS):
         assert read_all(world.client(), "t", partition)[0] == story.expected(partition, seen)

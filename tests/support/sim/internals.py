@@ -6,7 +6,9 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from broker.coordinator import shard_log
 from tests.support.sim.node import ConnectionClosed, SimNode
+from txn.core.replay import Replay
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -18,6 +20,21 @@ def stored(world: SimNode, prefix: str) -> dict[str, Any]:
 
 def stored_count(world: SimNode, prefix: str) -> int:
     return sum(shard.store.count(prefix) for shard in world.member.shards)
+
+
+def header_count(world: SimNode) -> int:
+    """Return how many transactions have a header record."""
+    return sum(len(one.table.by_key) for one in world.member.shards.coordinators())
+
+
+def replayed(world: SimNode) -> Replay:
+    """Return what a new coordinator would load from the committed journal."""
+    replica = world.topics.replica_of(world.topics.shard_groups[0])
+    found, offset = Replay(range(len(world.topics.shard_groups))), shard_log.last_marks(replica).log_start
+    while batches := shard_log.read(replica, offset):
+        found.apply(change for batch in batches for change in shard_log.changes(batch.data))
+        offset = batches[-1].last_offset + 1
+    return found
 
 
 def open_transactions(world: SimNode) -> list[str]:

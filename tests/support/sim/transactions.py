@@ -167,5 +167,6 @@ def set_epoch(world: SimNode, producer: Producer, epoch: int) -> None:
     assert held.open is None
     held.epoch = producer.epoch = epoch
     held.last_end = None
-    world.store_of(producer.name).apply(coordinator.ids.record_ops(held))
+    coordinator.journal.add(held.record())
+    coordinator.journal.flush_now()
     producer.sequences.clear()

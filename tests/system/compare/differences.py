@@ -141,23 +141,6 @@ _PRODUCE = (
 _TRANSACTIONS = (
     *(
         Difference(
-            reason="A producer whose transactional id has expired may have a successor, so it is fenced "
-            "(KAFKA-18019).",
-            api="init_producer_id",
-            field=field,
-            kafka=kafka,
-            sealog=sealog,
-            case="init_with_the_identity_of_a_forgotten_id.*",
-        )
-        for field, kafka, sealog in (
-            ("error_code", "none", "invalid_producer_epoch"),
-            ("error_code", "none", "producer_fenced"),
-            ("producer_id", ANY, -1),
-            ("producer_epoch", 0, -1),
-        )
-    ),
-    *(
-        Difference(
             reason="Offsets are rejected if their consumer group was not added to the transaction. In Kafka, no "
             "marker would ever commit or abort them.",
             api="txn_offset_commit",

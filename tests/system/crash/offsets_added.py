@@ -17,7 +17,7 @@ _handle = HANDLERS[ApiKey.ADD_OFFSETS_TO_TXN]
 
 def _added(node: Any, call: Any, request: Any) -> None:
     held = node.coordinator.get(request.transactional_id)
-    if held is not None and node.coordinator.ids.may_have_lost(held):
+    if held is not None and held.lost:
         call.answer(error_code=ErrorCode.none)
     else:
         _handle(node, call, request)

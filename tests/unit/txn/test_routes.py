@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from txn.core.routes import still_needed
+from txn.core.fanout import still_needed
 from txn.messages import Scope
 
 RANGES = {31: (0, 2), 32: (3, 3), 33: (4, 7)}

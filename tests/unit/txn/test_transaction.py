@@ -6,31 +6,32 @@ import itertools
 
 import pytest
 
+from txn.core.replay import Replay
+from txn.records import Header, IdRecord, LastEnd, Moved, State, StoreBatch
 from txn.transaction import (
     MAX_EPOCH,
     PRODUCER_ID_STEP,
     TRANSITIONS,
     IllegalTransition,
-    LastEnd,
-    State,
     Transaction,
     TransactionalId,
+    move,
 )
 
 
 def transaction(state: State = State.OPEN) -> Transaction:
-    return Transaction("t", 1, 0, 5, created_ms=0, deadline_ms=1000, state=state)
+    return Transaction((1, 0, 5), "t", 0, 1000, False, state)
 
 
 @pytest.mark.parametrize(("before", "after"), list(itertools.product(State, State)))
 def test_only_listed_state_transitions_are_allowed(before: State, after: State) -> None:
     subject = transaction(before)
     if after in TRANSITIONS[before]:
-        subject.move(after)
+        move([subject], before, after)
         assert subject.state is after
     else:
         with pytest.raises(IllegalTransition):
-            subject.move(after)
+            move([subject], before, after)
         assert subject.state is before
 
 
@@ -38,31 +39,37 @@ def test_ended_transaction_cannot_change_state() -> None:
     assert TRANSITIONS[State.COMMITTED] == TRANSITIONS[State.ABORTED] == frozenset()
 
 
-def test_transactional_id_round_trips_through_its_record() -> None:
-    held = TransactionalId("t", 7, 3, 60_000, 2, LastEnd(7, 2, True), (7, 1))
-    again = TransactionalId.from_record("t", held.record())
-    assert again.record() == held.record()
-    assert again.last_end == held.last_end
-    assert again.previous == (7, 1)
+def test_replay_refuses_a_transition_from_another_state_than_expected() -> None:
+    one = transaction(State.PREPARING)
+    with pytest.raises(IllegalTransition):
+        Replay([0]).apply([one.header(), Moved([one.key], State.OPEN, State.ABORTED)])
 
 
-def test_epoch_exhaustion_assigns_a_new_producer_id() -> None:
+@pytest.mark.parametrize(("stored", "in_memory"), [(IdRecord, TransactionalId), (Header, Transaction)])
+def test_an_object_begins_with_the_fields_of_its_record(stored, in_memory) -> None:
+    assert in_memory.__struct_fields__[: len(stored.__struct_fields__)] == stored.__struct_fields__
+
+
+def test_replay_keeps_only_the_records_of_its_shards() -> None:
+    own, other = (
+        TransactionalId(f"t{shard}", shard, 7, 3, 60_000, LastEnd(7, 2, True), (7, 1)) for shard in (1, 0)
+    )
+    found = Replay([1])
+    found.apply([own.record(), other.record(), transaction().header(), StoreBatch(0, {"k": 1}, [])])
+    assert [one.record() for one in found.ids.values()] == [own.record()]
+    assert found.transactions == found.stores == {}
+
+
+@pytest.mark.parametrize(
+    ("epoch", "by", "bumped"),
+    [
+        (MAX_EPOCH - 2, 1, (7, MAX_EPOCH - 1)),
+        (MAX_EPOCH - 1, 1, (7 + PRODUCER_ID_STEP, 0)),
+        (MAX_EPOCH - 2, 2, (7 + PRODUCER_ID_STEP, 0)),
+    ],
+)
+def test_epoch_exhaustion_assigns_a_new_producer_id(epoch: int, by: int, bumped: tuple[int, int]) -> None:
     """The last epoch is never handed out: a fence above every client's epoch must exist (KIP-360)."""
-    held = TransactionalId("t", 7, MAX_EPOCH - 2, 60_000, 1)
-    assert held.next_epoch(1) == (7, MAX_EPOCH - 1)
-    held.epoch = MAX_EPOCH - 1
-    assert held.next_epoch(1) == (7 + PRODUCER_ID_STEP, 0)
-    held.epoch = MAX_EPOCH - 2
-    assert held.next_epoch(2) == (7 + PRODUCER_ID_STEP, 0), "a double bump must not step over the end"
-
-
-def test_the_record_lists_the_partitions_in_order_and_earlier_records_do_not_change():
-    transaction = Transaction("x", 1, 0, 1, 0, 0, partitions={("b", 1)})
-    first = transaction.header()
-    transaction.add_partitions({("b", 0), ("a", 7), ("c", 2)})
-    assert transaction.header()["partitions"] == [["a", 7], ["b", 0], ["b", 1], ["c", 2]]
-    assert transaction.header()["partitions"] is transaction.header()["partitions"], "built for each Join"
-    transaction.forget_topic("b")
-    assert transaction.header()["partitions"] == [["a", 7], ["c", 2]]
-    assert transaction.partitions == {("a", 7), ("c", 2)}
-    assert first["partitions"] == [["b", 1]]
+    held = TransactionalId("t", 0, 7, epoch, 60_000)
+    held.bump(by)
+    assert (held.producer_id, held.epoch) == bumped

@@ -9,7 +9,6 @@ from broker.replicas.topics import AbsentRange
 from tests.simulation.cluster.harness.sim_ranges import WAIT_MS, SimRanges, headers_and_values
 from tests.support.sim.node import batch
 from tests.support.sim.routing import coordinator_key, shard_settings
-from txn import keys
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
 from wire.apis import ApiKey
@@ -404,7 +403,7 @@ def headers(cluster):
     shards = cluster.serving_shards()
     if shards is None:
         return ["(a shard does not serve)"]
-    return [key for shard in shards for key, _ in shard.store.scan(keys.TXNS)]
+    return sorted({key for shard in shards for key in shard.coordinator.table.by_key})
 
 
 def take_turns(rng, transactors, transactions):

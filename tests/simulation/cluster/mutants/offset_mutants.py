@@ -14,9 +14,9 @@ def hides_its_loss():
 def votes_from_memory():
     """The shard votes without a flush."""
 
-    def prepare(self, key, done):
-        self._closed.add(key)
-        self._votes[key] = self._term, self.loss_term()
+    def prepare(self, keys, done):
+        self._closed.update(keys)
+        self._votes |= dict.fromkeys(keys, (self._term, self.loss_term()))
         self._scheduler.call_soon(done, None)
 
     return patch.object(*fault_point("pending-offsets.prepare"), prepare)

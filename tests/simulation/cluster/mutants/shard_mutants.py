@@ -33,9 +33,9 @@ def appends_after_a_lost_record():
 def moves_the_log_start_before_the_copy_is_complete():
     copy = fault_point("shard.copy-live-records").function
 
-    async def mutant(self, store):
+    async def mutant(self):
         await sleep(self._tasks, trimming.PAUSE_MS)
-        store.journal.log_start = store.journal.end_offset
-        return await copy(self, store)
+        self._journal.log_start = self._journal.end_offset
+        return await copy(self)
 
     return patch.object(*fault_point("shard.copy-live-records"), mutant)

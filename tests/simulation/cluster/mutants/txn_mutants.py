@@ -10,14 +10,22 @@ from raftish.host.group import Group
 from storage.log.partition_transactions import PartitionTransactions
 from storage.log.replicated.replica import RangeReplica
 from tests.support.fault_points import fault_point
-from txn.coordinator import joins
-from txn.core import commit_protocol, votes
+from txn.coordinator import admission
+from txn.core import commit_protocol
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities
 from txn.keys import shard_of_seq
-from txn.messages import Resolved, Vote
-from txn.store import StoreFailed
-from txn.transaction import State, Transaction
+from txn.messages import Vote
+from txn.records import Added
+from txn.transaction import AbortCause, Identity
+
+
+def _early_vote(participant, request):
+    """Return the vote that a participant will have when its Prepare entry is committed."""
+    joined, keys = request.joined, request.keys
+    return Vote(
+        shard_of_seq(keys[0][2]), joined, participant._span(joined), keys, participant._log.loss_term()
+    )
 
 
 def votes_before_prepare_is_committed():
@@ -26,32 +34,21 @@ def votes_before_prepare_is_committed():
 
     def mutant(self, request, reply):
         prepare(self, request, reply)
-        key, joined = request.key, request.joined
-        reply(
-            Vote(
-                shard_of_seq(key[2]),
-                self.scope.id,
-                key,
-                joined.id,
-                joined.term,
-                self._log.loss_term(),
-                self.scope[2:4],
-            )
-        )
+        reply(_early_vote(self, request))
 
     return patch.object(*fault_point("participant.prepare"), mutant)
 
 
 def accepts_writes_after_end_txn():
     """A participant keeps accepting writes of a transaction that has been closed."""
-    return patch.object(*fault_point("participant.close-transaction"), lambda self, key: None)
+    return patch.object(*fault_point("participant.close-transactions"), lambda self, keys: False)
 
 
 @contextmanager
 def ignores_the_loss_term_of_ranges():
     """A transaction continues although a range may have lost its writes."""
     with (
-        patch.object(votes, "may_have_lost", lambda term, loss_term: False),
+        patch.object(commit_protocol, "may_have_lost", lambda term, loss_term: False),
         joins_again_after_a_loss(),
     ):
         yield
@@ -59,34 +56,51 @@ def ignores_the_loss_term_of_ranges():
 
 def joins_again_after_a_loss():
     """A Join replaces the term of an earlier one, although the writes of that term may be lost."""
-    return patch.object(joins, "may_have_lost", lambda term, loss_term: False)
+    return patch.object(admission, "may_have_lost", lambda term, loss_term: False)
 
 
 def answers_before_the_record_is_durable():
     """A commit waits for the votes but not for its PREPARING record (violates T2)."""
-    collect = fault_point("votes.collect").function
-    return patch.object(
-        *fault_point("votes.collect"),
-        lambda self, transaction, lsn, done: collect(self, transaction, self._store.durable_lsn, done),
-    )
+    voted = fault_point("commit-protocol.voted").function
+
+    def mutant(self, transactions):
+        for one in transactions:
+            one.lsn = 0
+        voted(self, transactions)
+
+    return patch.object(*fault_point("commit-protocol.voted"), mutant)
+
+
+def _deciding_inherited_commits(decide):
+    """Return a `CommitProtocol.collect_votes` that calls `decide(protocol, transaction)` for inherited commits."""
+    collect_votes = CommitProtocol.collect_votes
+
+    def mutant(self, transactions):
+        collect_votes(self, [one for one in transactions if not one.is_inherited])
+        for one in transactions:
+            if one.is_inherited:
+                decide(self, one)
+
+    return mutant
 
 
 def failover_commits_preparing_transactions():
     """A new coordinator commits a PREPARING transaction without asking for its votes (violates T3)."""
+    voted = fault_point("commit-protocol.voted").function
     return patch.object(
-        CommitProtocol,
-        "recover",
-        lambda self, transaction, done, *, refused_ops: (self.finish_commit(transaction), done(None)),
+        CommitProtocol, "collect_votes", _deciding_inherited_commits(lambda self, one: voted(self, [one]))
     )
 
 
 def failover_aborts_preparing_transactions():
     """A new coordinator aborts a PREPARING transaction, which the old one may have reported as committed."""
-    return patch.object(
-        CommitProtocol,
-        "recover",
-        lambda self, transaction, done, *, refused_ops: self.abort(transaction, refused_ops(), done),
-    )
+
+    def abort(self, one):
+        if one.holder is not None:
+            one.holder.commit_failed()
+        self.abort(one, one.holder, AbortCause.RECOVERY, one.reply)
+
+    return patch.object(CommitProtocol, "collect_votes", _deciding_inherited_commits(abort))
 
 
 def shows_transactions_without_a_record():
@@ -95,8 +109,8 @@ def shows_transactions_without_a_record():
 
     def mutant(self, query):
         found = status(self, query)
-        found.committed.extend(key for key in found.aborted if key not in self.resolution.outcomes)
-        found.aborted[:] = [key for key in found.aborted if key in self.resolution.outcomes]
+        found.committed.extend(key for key in found.aborted if key not in self._table.by_key)
+        found.aborted[:] = [key for key in found.aborted if key in self._table.by_key]
         return found
 
     return patch.object(CommitProtocol, "status", mutant)
@@ -132,46 +146,53 @@ def resolves_without_the_aborted_ranges():
 
 def confirms_outcomes_before_they_are_committed():
     """A transaction's record is deleted although a participant may still lose its outcome (violates T8)."""
+    confirm = fault_point("participant.outcomes-committed").function
     write_outcomes = fault_point("participant.write-outcomes").function
 
     def mutant(self):
         resolves = self._resolves
         write_outcomes(self)
-        for request, reply in resolves:
-            reply(Resolved(request.shard, self.scope.id, request.committed, self.scope[1:4]))
+        confirm(self, [one for one in resolves if one[0].committed], [], None)
 
     return patch.object(*fault_point("participant.write-outcomes"), mutant)
 
 
 def collects_headers_at_once():
     """A committed transaction's record is deleted without resolving it at its participants (violates T8)."""
-    committed = fault_point("resolution.committed").function
+    resolve_commits = CommitProtocol.resolve_commits
 
-    def mutant(self, transaction, lsn=None):
-        committed(self, transaction, lsn)
-        transaction.joined = {}
+    def mutant(self, transactions):
+        resolve_commits(self, transactions)
+        for one in transactions:
+            one.joined = {}
 
-    return patch.object(*fault_point("resolution.committed"), mutant)
+    return patch.object(CommitProtocol, "resolve_commits", mutant)
 
 
 def resolves_before_the_outcome_is_recorded():
     """Participants forget their votes while the record still says PREPARING (violates T4)."""
-    committed = fault_point("resolution.committed").function
-    return patch.object(
-        *fault_point("resolution.committed"),
-        lambda self, transaction, lsn=None: committed(self, transaction, 0),
-    )
+    resolve_commits = CommitProtocol.resolve_commits
+
+    def mutant(self, transactions):
+        resolve_commits(self, transactions)
+        self._unresolved[-1] = 0, transactions
+
+    return patch.object(CommitProtocol, "resolve_commits", mutant)
 
 
 def answers_an_abort_before_the_participants_have_it():
     """Under transactions v1, the producer's next writes may then join the aborted transaction."""
-    aborted = fault_point("resolution.aborted").function
+    resolve_aborts, end_abort = (
+        CommitProtocol.resolve_aborts,
+        fault_point("commit-protocol.end-abort").function,
+    )
 
-    def mutant(self, transaction, done):
-        aborted(self, transaction, lambda: None)
-        done()
+    def mutant(self, transactions):
+        resolve_aborts(self, transactions)
+        for one in transactions:
+            end_abort(self, one)
 
-    return patch.object(*fault_point("resolution.aborted"), mutant)
+    return patch.object(CommitProtocol, "resolve_aborts", mutant)
 
 
 def refuses_sequence_gaps_after_a_loss():
@@ -181,17 +202,14 @@ def refuses_sequence_gaps_after_a_loss():
 
 def ignores_the_loss_of_metadata():
     """A failover loses the record of an open transaction, and its producer may commit the remaining writes."""
-    init = Identities.__init__
-
-    def mutant(self, *args, **kwargs):
-        init(self, *args, **kwargs | {"fence_term": 1, "new_epoch_term": 1})
-
-    return patch.object(Identities, "__init__", mutant)
+    return patch.object(*fault_point("replay.mark-lost"), lambda self, needs_new_epoch: None)
 
 
 def keeps_the_epoch_after_a_metadata_loss():
     """A producer of transactions v1 only has to abort, and then continues with the same epoch."""
-    return patch.object(Identities, "needs_new_epoch", lambda self, held: False)
+    point = fault_point("replay.mark-lost")
+    mark_lost = point.function
+    return patch.object(*point, lambda self, needs_new_epoch: mark_lost(self, False))
 
 
 def takes_any_refusal_for_proof_of_a_lost_transaction():
@@ -199,7 +217,7 @@ def takes_any_refusal_for_proof_of_a_lost_transaction():
     holder = Identities.holder
 
     def mutant(self, name, *args, **kwargs):
-        self.get(name).note_lost()
+        self.by_name[name].note_abort()
         return holder(self, name, *args, **kwargs)
 
     return patch.object(Identities, "holder", mutant)
@@ -215,20 +233,32 @@ def acknowledges_writes_before_replication():
 
 def verifies_writes_before_replication():
     """The coordinator's record of the partitions is still only in its own memory."""
-    return patch.object(
-        *fault_point("joins.await-record"), lambda self, accepted, lsn: joins._answer(accepted, None)
-    )
+
+    def mutant(self):
+        responses, self._responses = self._responses, {}
+        for reply, joined in responses.values():
+            reply(joined)
+
+    return patch.object(*fault_point("admission.await-journal"), mutant)
 
 
 def failover_aborts_open_transactions():
     return patch.object(
-        *fault_point("coordinator-load.may-continue"), lambda found, transaction, held, *, nothing_lost: False
+        *fault_point("coordinator-load.may-continue"), lambda transaction, held, is_lost: False
     )
 
 
 def answers_without_a_barrier():
     """A deposed leader answers from its memory."""
     return patch.object(Group, "barrier", lambda self, done, term: self._host.scheduler.call_soon(done, None))
+
+
+def answers_retries_from_memory():
+    """A deposed coordinator takes the EndTxn of a later transaction for a retry, and confirms it."""
+    return patch.object(
+        *fault_point("coordinator.answer-retry"),
+        lambda self, held, reply: reply(Identity(held.producer_id, held.epoch)),
+    )
 
 
 def reads_without_asking_the_coordinator():
@@ -240,7 +270,7 @@ def reads_without_asking_the_coordinator():
 
 def takes_inherited_commits_for_undecided():
     """A new coordinator forgets that its predecessor may have acknowledged a PREPARING transaction."""
-    return patch.object(CommitProtocol, "inherit", lambda self, transactions: None)
+    return patch.object(CommitProtocol, "is_in_doubt", lambda self, transaction: False)
 
 
 def shares_a_read_barrier_that_began_earlier():
@@ -260,27 +290,8 @@ def lists_the_end_without_acknowledged_writes():
 
 
 def forgets_where_transactions_wrote():
-    """The record of an OPEN transaction omits its participants."""
-    header = Transaction.header
-    return patch.object(
-        Transaction,
-        "header",
-        lambda self: header(self) | ({"joined": []} if self.state is State.OPEN else {}),
-    )
-
-
-def does_not_retry_a_refused_store_write():
-    """EndTxn fails if the store refuses its record temporarily, but a retried EndTxn then succeeds."""
-    return patch.object(commit_protocol, "apply_with_retry", _apply_without_retry)
-
-
-def _apply_without_retry(store, scheduler, ops, applied, failed, lazily=False):
-    try:
-        lsn = store.apply(ops() if callable(ops) else ops, lazily=lazily).lsn
-    except StoreFailed as failure:
-        failed(failure)
-        return
-    applied(lsn)
+    """A transaction's record omits its participants."""
+    return patch.object(admission, "Added", lambda key, joined, *names: Added(key, None, *names))
 
 
 MUTANTS = {

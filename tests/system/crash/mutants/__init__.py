@@ -8,30 +8,31 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from tests.support.fault_points import fault_point
+from txn.core.commit_protocol import CommitProtocol
+from txn.transaction import Identity
 
 Mutate = Callable[[], None]
 
 
 def commit_before_flush() -> None:
     """Acknowledge a commit once it has begun, before its record and its data are durable (violates T2)."""
-    collect = fault_point("votes.collect").function
+    commit = CommitProtocol.commit
 
-    def hasty(self: Any, transaction: Any, lsn: int, done: Callable[[None], None]) -> None:
-        collect(self, transaction, lsn, lambda _: None)
-        self._scheduler.call_soon(done, None)
+    def hasty(self: Any, transaction: Any, held: Any, reply: Callable[[Identity], None]) -> None:
+        commit(self, transaction, held, lambda _: None)
+        reply(Identity(held.producer_id, held.epoch))
 
-    setattr(*fault_point("votes.collect"), hasty)
+    CommitProtocol.commit = hasty
 
 
 def votes_ignore_losses() -> None:
     """Make recovery commit every PREPARING transaction, even if its data is missing from the logs (violates T3)."""
-    count = fault_point("votes.count").function
+    count = CommitProtocol.on_vote
 
     def trusting(self: Any, vote: Any) -> None:
         count(self, replace(vote, loss_term=0))
 
-    setattr(*fault_point("votes.count"), trusting)
+    CommitProtocol.on_vote = trusting
 
 
 MUTANTS: dict[str, Mutate] = {

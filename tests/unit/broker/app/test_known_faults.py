@@ -15,7 +15,7 @@ import pytest
 
 from broker.config.broker_config import Limits
 from tests.support.campaigns import combinations, sized
-from tests.support.sim.internals import open_transactions, stored_count
+from tests.support.sim.internals import header_count, open_transactions, stored_count
 from tests.support.sim.node import SimClient, SimNode, batch
 from tests.support.sim.producer import (
     Producer,
@@ -28,7 +28,6 @@ from tests.support.sim.producer import (
     read_all,
 )
 from tests.support.sim.transactions import Caller
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import parse_header
@@ -126,7 +125,7 @@ def test_transaction_stays_ended_after_the_end_txn_response(commit: bool, v2: bo
         for partition in (0, 1):
             assert list_offset(other, "t", partition) == list_offset(other, "t", partition, committed=False)
     world.scheduler.advance(2_000)
-    assert stored_count(world, keys.TXNS) == 0, "its records are deleted"
+    assert header_count(world) == 0, "its records are deleted"
 
 
 @pytest.mark.parametrize("turns", range(10))

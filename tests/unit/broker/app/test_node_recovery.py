@@ -11,11 +11,10 @@ from broker.app.cluster_node import ClusterNode
 from tests.support.campaigns import combinations
 from tests.support.sim.admin import send
 from tests.support.sim.groups import Member
-from tests.support.sim.internals import open_transactions, stored_count
+from tests.support.sim.internals import header_count, open_transactions
 from tests.support.sim.layout import directory_of, topic_directories
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, list_offset, produce_fields, read_all
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -187,7 +186,7 @@ def test_aborted_records_stay_hidden_after_resolution_and_restarts() -> None:
     expected = [b"%d" % number for number in range(0, 30, 3)]
     assert read_all(world.client(), "t")[0] == expected
     world.scheduler.advance(5_000)
-    assert stored_count(world, keys.TXNS) == 0, "settled headers are collected"
+    assert header_count(world) == 0, "settled headers are collected"
     assert read_all(world.client(), "t")[0] == expected
     for ending in ("kill", "cut_power", "restart"):
         getattr(world, ending)()
@@ -206,12 +205,12 @@ def test_an_abort_around_an_open_transaction_hides_only_its_own_records() -> Non
     inner.end(commit=False)
     world.scheduler.advance(5_000)
     assert list_offset(world.client(), "t") == 1
-    assert stored_count(world, keys.TXNS) == 1
+    assert header_count(world) == 1
     world.kill()
     reconnect(world, outer)
     assert outer.end() is ErrorCode.none
     world.scheduler.advance(5_000)
-    assert stored_count(world, keys.TXNS) == 0
+    assert header_count(world) == 0
     for ending in ("kill", "cut_power"):
         getattr(world, ending)()
         assert read_all(world.client(), "t")[0] == [b"outer"]

@@ -13,7 +13,9 @@ from broker.cli.offline.transaction_traces import Tail, Trace
 from broker.metadata.records import RangeRecord
 from raftish.core.membership import Membership
 from storage.segment.payloads import Outcomes
-from txn import keys
+from txn.messages import Scope
+from txn.records import State
+from txn.transaction import Transaction
 
 ID = bytes(16)
 KEY, OTHER = (5, 0, 10), (6, 0, 11)
@@ -22,9 +24,9 @@ BATCH = (0, 5, 8, 9)
 REVOKED = Outcomes([], [], [BATCH])
 
 
-def header(state="COMMITTED", groups=(16, 17), member=None, **more):
-    joined = [[group, ID, RANGES[group].first, RANGES[group].last, 1] for group in groups]
-    return {"state": state, "member": member, "joined": joined, **more}
+def header(state="COMMITTED", groups=(16, 17), member=None, durable=False):
+    joined = {group: Scope(group, ID, RANGES[group].first, RANGES[group].last, 1) for group in groups}
+    return Transaction(KEY, "x", 0, 0, durable, State(state), member and tuple(member), joined)
 
 
 def log(unresolved=(), traces=(), *, has_ended=False, **tail):
@@ -37,7 +39,7 @@ def resolved():
 
 
 def planned(logs, live=(), deleted=(), last_seq=11, ranges=RANGES):
-    records = [{keys.txn(key): value for key, value in dict(some).items()} for some in (live, deleted)]
+    records = dict(live), dict(deleted)
     replicas, tails = ({group: one[part] for group, one in logs.items()} for part in (0, 1))
     return TransactionPlanner(
         Coordinators({0: ShardRecords(1, *records, last_seq)}), ranges, replicas, tails

@@ -37,11 +37,11 @@ class Sender:
 
 
 def prepare(key):
-    return Prepare(RANGE.id, key, RANGE)
+    return Prepare(RANGE.id, RANGE, [key])
 
 
 def committed(key):
-    return Committed(RANGE.id, key)
+    return Committed(RANGE.id, [key])
 
 
 def test_the_commit_of_a_lone_transaction_is_announced_at_once():

@@ -7,13 +7,12 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.coordinator.journal import ShardJournal
+from broker.coordinator.journal import RangeJournal
 from tests.support.sim.groups import Member, commit_offsets, committed
 from tests.support.sim.internals import stored, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic
 from txn import keys
-from txn.store import TryAgain
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -337,7 +336,7 @@ class TestExpiry:
         member.commit({("t", 0): 1})
         self.later(world, 8, member)
         world.scheduler.fast_forward(member.session_timeout_ms - 1_000)
-        with patch.object(ShardJournal, "begin", side_effect=TryAgain("leadership transfer")):
+        with patch.object(RangeJournal, "is_stalled", True):
             world.scheduler.advance(2_000)
         self.later(world, 6.9)
         assert committed(world.client(), "g") == {("t", 0): 1}

@@ -199,8 +199,8 @@ def test_commits_leave_no_offset_gaps(v2: bool) -> None:
     assert list_offset(client, "t") - list_offset(client, "t", at=-2) == 14
 
 
-def test_a_commit_whose_range_has_failed_is_decided_when_the_range_returns() -> None:
-    """The range's vote may be on the device or not, so the outcome is unknown until a restart (T3)."""
+def test_a_commit_whose_range_has_failed_is_aborted_at_its_deadline() -> None:
+    """The range's vote may be on the device or not, but no client has been told of success (T3)."""
     world = SimNode(flush_linger_ms=60_000)
     client = world.client()
     create_topic(client, "t")
@@ -209,8 +209,10 @@ def test_a_commit_whose_range_has_failed_is_decided_when_the_range_returns() -> 
     producer.send("t", {0: [b"a"]})
     world.disk.fail("flush", directory_of(world))
     number = producer.end_request(True)
-    world.scheduler.advance(70_000)
+    world.scheduler.advance(59_000)
     assert number not in client.answers
+    world.scheduler.advance(2_000)
+    assert client.answers[number].error_code is ErrorCode.producer_fenced
     assert send(world.client(), "t", {0: [b"b"]})[0].error_code is ErrorCode.kafka_storage_error
     world.cut_power(keep="none")
     producer.client = world.client()

@@ -6,14 +6,14 @@ from unittest.mock import patch
 
 import pytest
 
-from broker.coordinator import range_term
+from broker.coordinator import journal
 from tests.support.sim.admin import delete_topic
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields, read_all
 from tests.support.sim.transactions import Caller
-from txn.coordinator import verification
+from txn.coordinator import admission
+from txn.coordinator.admission import Admission
 from txn.coordinator.coordinator import Coordinator
-from txn.coordinator.joins import Joins
 from txn.core.identities import MAX_NAME_BYTES, Identities
 from txn.store import Options
 from wire.apis import ApiKey
@@ -68,7 +68,7 @@ def test_made_up_producers_cause_at_most_one_join_per_range(name: str, joins: in
         index: batch(b"v", producer_id=1_000 + index, epoch=0, sequence=0, transactional=True)
         for index in range(20)
     }
-    with patch.object(Joins, "on_join", autospec=True, side_effect=Joins.on_join) as on_join:
+    with patch.object(Admission, "on_join", autospec=True, side_effect=Admission.on_join) as on_join:
         answer = producer.client.ask(
             ApiKey.PRODUCE, 12, **produce_fields("t", records, transactional_id=name)
         )
@@ -83,15 +83,15 @@ def test_made_up_producers_cause_at_most_one_join_per_range(name: str, joins: in
 )
 def test_oversized_name_in_an_offset_commit_causes_no_join(name: str, group: str, error: ErrorCode) -> None:
     _, producer = started()
-    with patch.object(Joins, "on_join") as on_join:
+    with patch.object(Admission, "on_join") as on_join:
         assert Caller.of(producer).but(name=name).commit_offset(5, group=group) is error
     on_join.assert_not_called()
 
 
 @both_protocols
 def test_names_cannot_outgrow_the_record_of_a_transaction(v2: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert Options().max_value_bytes > verification.MAX_NAMES_BYTES
-    monkeypatch.setattr(verification, "MAX_NAMES_BYTES", 3_500)
+    assert Options().max_value_bytes > admission.MAX_NAMES_BYTES
+    monkeypatch.setattr(admission, "MAX_NAMES_BYTES", 3_500)
     world, producer = started(v2=v2)
     create_topic(producer.client, "u" * 249, 2)
 
@@ -111,16 +111,16 @@ def test_names_cannot_outgrow_the_record_of_a_transaction(v2: bool, monkeypatch:
 
 
 def test_refused_first_request_begins_no_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verification, "MAX_NAMES_BYTES", 100)
+    monkeypatch.setattr(admission, "MAX_NAMES_BYTES", 100)
     world, producer = started(v2=False)
     assert Caller.of(producer).add_offsets(3, "g" * 100) is ErrorCode.policy_violation
-    assert world.coordinator_of("x").open.count == 0
+    assert world.coordinator_of("x").table.by_key == {}
 
 
-def test_shard_loads_if_the_aborts_after_a_power_cut_exceed_one_batch(
+def test_shard_loads_if_the_aborts_after_a_power_cut_exceed_one_record(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_value_bytes=20_000, max_batch_bytes=20_000))
+    monkeypatch.setattr(journal, "RECORD_BYTES", 10_000)
     world, _ = started()
     names = [f"one-shard#{number}".ljust(MAX_NAME_BYTES, "x") for number in range(10)]
     for name in names:
@@ -149,7 +149,7 @@ def test_deleting_a_topic_visits_the_transactional_ids_once_and_not_per_partitio
     with patch.object(Coordinator, "forget_topic", autospec=True, side_effect=forget) as visits:
         assert delete_topic(producer.client, "t") is OK
     assert visits.call_count == 1
-    assert [one.partitions for one in world.coordinator_of("x").open_transactions()] == [set()]
+    assert [one.partitions for one in world.coordinator_of("x").table] == [{}]
 
 
 def test_deleting_a_topic_does_not_visit_idle_transactional_ids() -> None:

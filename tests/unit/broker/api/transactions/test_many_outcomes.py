@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.sim.admin import SET, TOPIC, change, delete_records, delete_topic, run_iterations
-from tests.support.sim.internals import stored_count
+from tests.support.sim.internals import header_count
 from tests.support.sim.layout import (
     aborted_ranges,
     directory_of,
@@ -15,7 +15,6 @@ from tests.support.sim.layout import (
 )
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
-from txn import keys
 from wire.errors import ErrorCode
 
 RECORDS = 60
@@ -43,7 +42,7 @@ def world() -> SimNode:
 def assert_others_are_unaffected(world: SimNode) -> None:
     assert aborted_ranges(world, "other") == 2
     assert read_all(world.client(), "other")[0] == [b"2"]
-    assert stored_count(world, keys.TXNS) == 0
+    assert header_count(world) == 0
 
 
 def test_deleting_the_records(world: SimNode) -> None:

@@ -11,12 +11,12 @@ from typing import Any
 
 import pytest
 
-from broker.coordinator import range_term
 from tests.support.campaigns import combinations
-from tests.support.sim.internals import flushed_logs, is_unavailable, stored_count
+from tests.support.sim.internals import flushed_logs, header_count, is_unavailable, stored_count
 from tests.support.sim.node import SimClient, SimNode
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, read_all
 from txn import keys
+from txn.core import journal
 from txn.store import Options
 from wire.admin import multi_producer as messages
 from wire.admin import private_api
@@ -278,7 +278,7 @@ def test_votes_survive_every_kind_of_restart(ending: str, v2: bool) -> None:
     world.cut_power()
     assert world.everything() == [[b"a"], [b"b"], []]
     world.scheduler.advance(5_000)
-    assert stored_count(world, keys.TXNS) == 0
+    assert header_count(world) == 0
     assert stored_count(world, keys.TXN_GROUPS) == 0
 
 
@@ -402,7 +402,7 @@ def test_member_whose_id_does_not_name_the_sink_is_refused(name: str) -> None:
 def test_commit_whose_winners_do_not_fit_in_a_record_leaves_the_batch_open(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_value_bytes=5_000))
+    monkeypatch.setattr(journal, "STORE_OPTIONS", Options(max_value_bytes=5_000))
     world = World()
     winners = [world.writer(name * 3_000, 0, b"v")[1] for name in "ab"]
     assert world.commit(*winners).error == ErrorCode.policy_violation
@@ -414,7 +414,7 @@ def test_commit_whose_winners_do_not_fit_in_a_record_leaves_the_batch_open(
 def test_extension_holds_for_members_whose_records_do_not_fit_in_one_batch(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(range_term, "_OPTIONS", Options(max_batch_bytes=20_000))
+    monkeypatch.setattr(journal, "STORE_OPTIONS", Options(max_batch_bytes=20_000))
     world = World()
     writers = [world.writer(name * 3_000, 0, b"v", vote=False) for name in "abcdefg"]
     world.scheduler.advance(50_000)

@@ -9,7 +9,7 @@ from tests.support.sim.internals import stored
 from tests.support.sim.producer import Producer, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World
 from txn import keys
-from txn.multi_producer import sink_expiry
+from txn.multi_producer import transactions
 from txn.store import Put
 from wire.admin.multi_producer import Commit
 from wire.errors import ErrorCode
@@ -77,7 +77,7 @@ def test_sink_with_an_undecided_batch_does_not_expire() -> None:
 
 
 def test_many_sinks_expire_in_bounded_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sink_expiry, "SINKS_PER_STEP", 10)
+    monkeypatch.setattr(transactions, "SINKS_PER_STEP", 10)
     world = make_world()
     now_ms = world.scheduler.now_ms()
     done = {"batch": 1, "attempt": "a", "members": 1, "done_ms": now_ms}

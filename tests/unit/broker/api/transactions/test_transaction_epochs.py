@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.sim.internals import open_transactions
+from tests.support.sim.internals import open_transactions, replayed
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
 from tests.support.sim.transactions import Caller, set_epoch
-from txn import keys
 from txn.transaction import MAX_EPOCH
 from wire.errors import ErrorCode
 
@@ -42,10 +41,9 @@ def end_process(world: SimNode, producer: Producer, ending: str) -> None:
 
 
 def recorded(world: SimNode) -> tuple[int, int]:
-    record = world.store_of("p").get(keys.txid("p"))
-    assert record is not None
-    assert 0 <= record.value["epoch"] < MAX_EPOCH
-    return record.value["pid"], record.value["epoch"]
+    record = replayed(world).ids["p"]
+    assert 0 <= record.epoch < MAX_EPOCH
+    return record.producer_id, record.epoch
 
 
 @endings
@@ -180,8 +178,8 @@ def test_admin_request_at_the_last_epoch() -> None:
     assert producer.send("t", {0: [b"x"]}) == {0: OK}
     outcome: list[object] = []
     coordinator = world.coordinator_of("p")
-    (transaction,) = coordinator.open
-    coordinator.open.abort_by_administrator(transaction.key, outcome.append)
+    (transaction,) = coordinator.table
+    coordinator.abort_by_administrator(transaction.key, outcome.append)
     world.scheduler.run_until(lambda: bool(outcome))
     assert outcome == [None]
     assert recorded(world)[0] != producer.producer_id

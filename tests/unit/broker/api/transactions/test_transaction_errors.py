@@ -1,8 +1,7 @@
 """The error code of each version of each transactional request in each situation, as a table.
 
-The codes match Apache Kafka's, with two exceptions. After a power cut has lost a transaction (D2), the codes make
-stock clients abort and continue. For InitProducerId with the identity of an unknown transactional id, see
-`txn.coordinator.id_expiry`.
+The codes match Apache Kafka's, with one exception. After a power cut has lost a transaction (D2), the codes make
+stock clients abort and continue.
 """
 
 from __future__ import annotations
@@ -136,7 +135,7 @@ A_NEWER_PRODUCER: dict[str, Steps] = {
     "EndTxn abort": FENCED_FROM_2,
     "InitProducerId": ((3, EPOCH), (4, FENCED)),
 }
-NO_NODE: dict[str, Steps] = dict.fromkeys(REQUESTS, ((0, MAPPING),)) | {
+WRONG_PRODUCER: dict[str, Steps] = dict.fromkeys(REQUESTS, ((0, MAPPING),)) | {
     "InitProducerId": A_NEWER_PRODUCER["InitProducerId"]
 }
 # From EndTxn v5, a client can recover from its old epoch: the response to its abort carries the next epoch.
@@ -145,8 +144,8 @@ FENCED_FROM_OUTSIDE = A_NEWER_PRODUCER | {
 }
 
 TABLE: dict[str, dict[str, Steps]] = {
-    "unknown id": NO_NODE,
-    "foreign producer": NO_NODE,
+    "unknown id": WRONG_PRODUCER | {"InitProducerId": ((3, OK),)},
+    "foreign producer": WRONG_PRODUCER,
     "older epoch": A_NEWER_PRODUCER,
     "newer epoch": A_NEWER_PRODUCER,
     "nothing open": {
@@ -160,7 +159,7 @@ TABLE: dict[str, dict[str, Steps]] = {
     },
     "after a power cut": {
         "AddPartitionsToTxn": ((0, MAPPING), (4, ABORTABLE)),
-        "AddOffsetsToTxn": ((0, MAPPING), (4, ABORTABLE)),
+        "AddOffsetsToTxn": ((0, OK), (1, MAPPING), (4, ABORTABLE)),
         "TxnOffsetCommit": ((0, GENERATION), (4, ABORTABLE)),
         "Produce": ((0, MAPPING), (11, ABORTABLE), (12, EPOCH)),
         "EndTxn commit": ((0, MAPPING), (4, ABORTABLE)),

@@ -8,15 +8,13 @@ from typing import Any
 import pytest
 
 from tests.support.sim.admin import BROKER, SET, change, describe
-from tests.support.sim.internals import is_unavailable, stored, stored_count
+from tests.support.sim.internals import is_unavailable, replayed
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields, read_all
 from tests.support.sim.transactions import Caller
 from tests.unit.broker.api.transactions.test_multi_producer import World as GroupWorld
 from tests.unit.broker.api.transactions.test_two_phase_commit import TwoPhaseProducer
-from txn import keys
-from txn.coordinator.id_expiry import IDS_PER_STEP
-from txn.core.identities import InitRequest
+from txn.core.identities import IDS_PER_STEP, InitRequest
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -47,7 +45,7 @@ def started(world: SimNode, name: str = "p", *, v2: bool = True, timeout_ms: int
 
 def is_known(world: SimNode, name: str = "p") -> bool:
     known = world.coordinator_of(name).get(name) is not None
-    assert known is (keys.txid(name) in stored(world, keys.TXIDS))
+    assert known is (name in replayed(world).ids)
     return known
 
 
@@ -80,23 +78,21 @@ def test_unused_id_expires_and_can_be_reused(v2: bool) -> None:
     assert read_all(world.client(), "t")[0] == [b"a", b"b"]
 
 
-def test_expired_identity_cannot_be_resumed() -> None:
-    """KAFKA-18019 (apache/kafka pull 17822): B fences A, and both are idle until the id expires.
-
-    If A got a new epoch for its old identity, it would repeat B's work. It has to restart from what B committed.
-    """
+@pytest.mark.parametrize("version", [4, 5, 6])
+def test_idle_producer_continues_with_a_new_producer_id_after_the_expiry(version: int) -> None:
+    """As in Kafka. PRODUCER_FENCED is fatal to librdkafka, and makes Spring Kafka drop a poll (spring-kafka#660)."""
     world = make_world()
-    a = started(world)
-    b = started(world)
-    b.send("t", {0: [b"by B"]})
-    assert b.end() is OK
+    fenced, producer = started(world), started(world)
     world.scheduler.advance(EXPIRATION_MS + 2 * INTERVAL_MS)
     assert not is_known(world)
-    for identity in (Caller.of(a), Caller.of(b)):
-        for version in (4, 5, 6):
-            assert identity.init(version) is ErrorCode.producer_fenced
-    assert not is_known(world)
-    assert a.init() is OK
+    answer, retry = (Caller.of(producer).init_answer(version) for _ in range(2))
+    assert (answer.error_code, answer.producer_epoch) == (OK, 0)
+    assert retry == answer
+    assert answer.producer_id != producer.producer_id
+    assert Caller.of(fenced).init(version) is ErrorCode.producer_fenced
+    producer.producer_id, producer.epoch = answer.producer_id, 0
+    assert producer.send("t", {0: [b"a"]}) == {0: OK}
+    assert producer.end() is OK
 
 
 @endings
@@ -188,7 +184,7 @@ def test_each_use_postpones_expiry_across_restarts(v2: bool, use: str, ending: s
                 assert before.end_answer(5 if v2 else 3, commit=True).error_code is OK
     getattr(world, ending)()
     world.scheduler.advance(EXPIRATION_MS * 0.3)
-    assert is_known(world) or use == "commit again", "a repeat renews nothing on the disk"
+    assert is_known(world)
     world.scheduler.advance(EXPIRATION_MS * 0.6 + 2 * INTERVAL_MS)
     assert not is_known(world)
 
@@ -210,24 +206,15 @@ def test_recording_a_use_needs_no_extra_write(v2: bool) -> None:
     """The id's record is written once per transaction, by EndTxn."""
     world = make_world()
     producer = started(world, v2=v2)
-
-    def version() -> int:
-        record = world.store_of("p").get(keys.txid("p"))
-        assert record is not None
-        return record.version
-
     for _ in range(3):
-        before = version()
+        before = replayed(world).ids["p"].used_ms
         for number in range(5):
             producer.send("t", {number % 2: [b"a"]})
             producer.commit_offsets("g", {("t", 0): number})
             world.scheduler.advance(5_000)
-        assert version() == before
+        assert replayed(world).ids["p"].used_ms == before
         assert producer.end() is OK
-        record = world.store_of("p").get(keys.txid("p"))
-        assert record is not None
-        assert record.version != before
-        assert world.scheduler.now_ms() - record.value["used_ms"] < 1_000
+        assert world.scheduler.now_ms() - replayed(world).ids["p"].used_ms < 1_000
 
 
 def test_idempotent_producers_are_not_affected() -> None:
@@ -256,29 +243,29 @@ def test_idempotent_producers_are_not_affected() -> None:
 def test_sweep_runs_in_bounded_steps() -> None:
     """Thousands of ids expire in bounded steps, with other requests served in between. Ids in use are kept."""
     world = make_world()
-    started(world, "many")  # the ids below share its shard
+    started(world, "many")
     coordinator = world.coordinator_of("many")
     many = 3 * IDS_PER_STEP + 500
     answers: list[object] = []
     for number in range(many - 1):
-        coordinator.init_producer(InitRequest(f"many#{number}", 60_000), answers.append)
+        coordinator.ids.init_producer(InitRequest(f"many#{number}", 60_000), answers.append)
     world.scheduler.run_until(lambda: len(answers) == many - 1)
     used = [started(world, f"used-{number}") for number in range(20)]
     world.scheduler.advance(EXPIRATION_MS - INTERVAL_MS)
     for producer in used:
         producer.send("t", {0: [b"a"]})
-    left = [stored_count(world, keys.TXIDS)]
+    left = [len(world.coordinator_of("many").ids)]
     assert left == [many + 20]
-    world.scheduler.run_until(lambda: stored_count(world, keys.TXIDS) < left[0])
+    world.scheduler.run_until(lambda: len(world.coordinator_of("many").ids) < left[0])
     while left[-1] > 20:
-        left.append(stored_count(world, keys.TXIDS))
-        world.scheduler.run_until(lambda: stored_count(world, keys.TXIDS) < left[-1] or left[-1] == 20)
+        left.append(len(world.coordinator_of("many").ids))
+        world.scheduler.run_until(lambda: len(world.coordinator_of("many").ids) < left[-1] or left[-1] == 20)
     steps = [before - after for before, after in pairwise(left)]
     assert sum(steps) == many
     assert max(steps) <= IDS_PER_STEP
     assert all(producer.end() is OK for producer in used)
     world.kill()
-    assert stored_count(world, keys.TXIDS) == 20
+    assert len(world.coordinator_of("many").ids) == 20
 
 
 def test_expiry_settings_have_kafka_defaults_and_are_dynamic() -> None:

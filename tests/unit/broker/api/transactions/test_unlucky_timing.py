@@ -10,7 +10,7 @@ import pytest
 from tests.support.sim import layout
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, create_topic, list_offset, read_all
-from txn.coordinator.joins import Joins
+from txn.coordinator.admission import Admission
 from txn.messages import Join, SendToParticipant
 from wire.errors import ErrorCode
 
@@ -30,14 +30,14 @@ def test_transaction_times_out_if_the_timer_fires_between_its_join_and_its_recor
     assert producer.send("t", {0: [b"committed"]}) == {0: OK}
     assert producer.end() is OK
     world.scheduler.advance(500)
-    transactions, on_join = world.coordinator_of("x").open, Joins.on_join
+    transactions, on_join = world.coordinator_of("x").table, Admission.on_join
 
-    def then_the_timer(joins: Joins, join: Join, reply: SendToParticipant) -> None:
+    def then_the_timer(joins: Admission, join: Join, reply: SendToParticipant) -> None:
         on_join(joins, join, reply)
         transactions._timer.cancel()  # The timer of the first transaction fires now instead.
-        transactions.expire()
+        transactions._expire()
 
-    with patch.object(Joins, "on_join", then_the_timer):
+    with patch.object(Admission, "on_join", then_the_timer):
         assert producer.send("t", {0: [b"abandoned"]}) == {0: OK}
     world.scheduler.advance(1_500)
     assert list_offset(producer.client, "t") == 2
@@ -47,7 +47,7 @@ def test_transaction_times_out_if_the_timer_fires_between_its_join_and_its_recor
 def test_participant_is_not_located_between_the_deletion_of_its_range_and_of_its_topic() -> None:
     world, producer = started()
     assert producer.send("t", {0: [b"a"]}) == {0: OK}
-    (transaction,) = world.coordinator_of("x").open_transactions()
+    (transaction,) = world.coordinator_of("x").table
     (joined,) = transaction.joined.values()
     world.topics.range_is(joined.id, None)
     world.topics.settle()

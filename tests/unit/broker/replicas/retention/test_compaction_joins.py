@@ -10,12 +10,11 @@ from storage.recovery.check import check_directory
 from tests.support.campaigns import sized
 from tests.support.sim.admin import delete_records, run_iterations
 from tests.support.sim.disk import PowerCut
-from tests.support.sim.internals import stored_count
+from tests.support.sim.internals import header_count
 from tests.support.sim.layout import replicas, seal, segment_paths, segments_in_use, split
 from tests.support.sim.node import SimNode
 from tests.support.sim.producer import Producer, batches, create_topic, fetch_one, list_offset, produce_fields
 from tests.support.sim.sealed import all_resolved, sealed_paths
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header
@@ -131,7 +130,7 @@ def test_small_neighbours_become_one() -> None:
     for ending in ("kill", "cut_power", "restart"):
         getattr(world, ending)()
         assert_whole(world, from_offsets=True)
-        assert stored_count(world, keys.TXNS) == 0, "no resolved transaction is treated as unknown"
+        assert header_count(world) == 0, "no resolved transaction is treated as unknown"
     # New segments are joined with each other, and the producer's sequence continues.
     producer = Producer(world.client(), "p")
     producer.init()
