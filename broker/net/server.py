@@ -238,19 +238,29 @@ class ClientProtocol(asyncio.Protocol):
         else:
             self._receive_tls(self._tls, data)
         self._taken_bytes += len(data)
+        if self._taken_bytes >= READ_AT_ONCE_BYTES or self.session.is_backlogged:
+            self._rest()
+
+    def _rest(self) -> None:
+        """Pause reading, so that other connections get their turn."""
         if not self._wanted or self._rests or self.session.closed:
             return
+        self._rests = True
+        self._transport.pause_reading()
         if self._may_discard:
-            self._rests = True
-            self._transport.pause_reading()
             self._server.large_reading.wait(self._discard)
-        elif self._taken_bytes >= READ_AT_ONCE_BYTES or self.session.is_busy:
-            self._rests = True
-            self._transport.pause_reading()
-            if self.session.arriving_bytes > LARGE_REQUEST_BYTES:
-                self._server.large_reading.wait(self._rested)
-            else:
-                self._server.node.scheduler.call_soon(self._rested)
+        elif self.session.arriving_bytes > LARGE_REQUEST_BYTES:
+            self._server.large_reading.wait(self._rested)
+        else:
+            self._server.node.scheduler.call_soon(self._rested)
+
+    def eof_received(self) -> bool:
+        """Stay open until the received requests have run. A producer with acks=0 closes right after its last one."""
+        if self._from_peer or not self.session.is_busy:
+            return False
+        self._rests = True
+        self.session.when_idle(partial(self._server.node.scheduler.call_soon, self._transport.close))
+        return True
 
     def _receive_deferred(self, data: bytes) -> None:
         if not self.session.closed:
@@ -280,8 +290,6 @@ class ClientProtocol(asyncio.Protocol):
 
     def _rested(self) -> None:
         if self.session.is_busy:
-            # Reading on could reach the end of the stream, which drops the requests that have not run yet. A producer
-            # with acks=0 closes its connection right after its last request.
             self.session.when_idle(self._rested)
             return
         self._rests = False
@@ -303,7 +311,7 @@ class ClientProtocol(asyncio.Protocol):
     def write(self, buffers: Sequence[Buffer]) -> None:
         self._unsent_bytes += total_bytes(buffers)
         if self._tls is None:
-            self._transport.writelines(cast("Sequence[memoryview]", buffers))
+            self._transport.writelines(buffers)  # type: ignore[arg-type]  # it takes any buffer
         else:
             self._transport.write(self._tls.encrypt(buffers))
         self._report_written()

@@ -44,6 +44,8 @@ log = logging.getLogger("sealog")
 NEARLY_SENT_BYTES = 1 << 20
 """Read-ahead starts when at most this much of a response is unsent."""
 REQUEST_COST_US = 40
+BACKLOG_REQUESTS = 5
+"""Producers that wait for responses have at most this many requests in flight."""
 LONG_POLLS = frozenset({ApiKey.FETCH, ApiKey.JOIN_GROUP, ApiKey.SYNC_GROUP, ApiKey.TXN_OFFSET_COMMIT})
 """Requests that may wait for other clients. Later requests on the connection do not wait for their responses."""
 TENANT_FETCHES = 2
@@ -125,7 +127,7 @@ class Session:
         self._first_sequences: dict[Hashable, int] = {}
         self._reading = True
         self._calls: dict[Call, Request] = {}
-        self._closed = False
+        self.closed = False
         self._read_ahead = ReadAhead(node.scheduler)
         self._pacer.retain = self._retain
         self._buffers: Buffers | None = None
@@ -138,7 +140,7 @@ class Session:
         self.tenant = self._node.tenants.get(owner) if self._access.ledger.is_tenant(owner) else None
         self._pacer.set_tenant(self.tenant)
         # The node that forwards a request has charged for its memory.
-        if self.tenant is not None and not self._from_peer and not self._closed:
+        if self.tenant is not None and not self._from_peer and not self.closed:
             self._buffers = Buffers(self.tenant, self._connection, self.close, self._maybe_resume)
 
     def _release_buffers(self) -> None:
@@ -149,10 +151,6 @@ class Session:
     def _retain(self, call: Call, size_bytes: int) -> None:
         if self._buffers is not None and call in self._calls:
             self._connection.retain(self._calls[call], size_bytes)
-
-    @property
-    def closed(self) -> bool:
-        return self._closed
 
     @property
     def arriving_bytes(self) -> int:
@@ -172,6 +170,11 @@ class Session:
     def is_busy(self) -> bool:
         """Whether requests have arrived that are paused or not yet started."""
         return bool(self._queued or self._pacer.held)
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether reading should pause: many requests wait for their turn, or the next bytes are unwanted."""
+        return len(self._queued) >= BACKLOG_REQUESTS or self._connection.unwanted_bytes > 0
 
     def when_idle(self, callback: Step) -> None:
         """Call back once when `is_busy` has become false. Replaces an earlier callback."""
@@ -218,12 +221,12 @@ class Session:
         except (FrameError, ProtocolError) as error:
             self.close(str(error))
             return
-        if self._closed:
+        if self.closed:
             return
         self._pacer.meter.spent_us += len(requests)
         self._queued.extend(requests)
         self._work()
-        if self._closed:
+        if self.closed:
             return
         if self._reading and self._connection.should_pause:
             self._reading = False
@@ -236,7 +239,7 @@ class Session:
         their responses and therefore sees their effects, as in Kafka, which handles one request at a time.
         """
         queued, pacer = self._queued, self._pacer
-        while queued and not self._closed and not pacer.held and not self._connection.holds_enough:
+        while queued and not self.closed and not pacer.held and not self._connection.holds_enough:
             if self._unfinished and queued[0].api_key != self._unfinished_api:
                 return
             if self.tenant is not None and queued[0].api_key == _FETCH and len(self._calls) >= TENANT_FETCHES:
@@ -252,7 +255,8 @@ class Session:
     def written(self, size_bytes: int) -> None:
         """Report that the socket has sent `size_bytes` of the written data."""
         self._connection.note_written(size_bytes)
-        self._read_on()
+        if self._read_ahead.planned:
+            self._read_on()
         if self._queued and not self._connection.holds_enough:
             self._node.scheduler.call_soon(self._work)
         if not self._reading:
@@ -260,7 +264,7 @@ class Session:
 
     def lost(self) -> None:
         """Report that the connection is gone, and abandon its calls."""
-        self._closed = True
+        self.closed = True
         for call in self._calls:
             call.abandoned = True
             if call.on_abandoned is not None:
@@ -279,7 +283,7 @@ class Session:
 
     def close(self, reason: str) -> None:
         """Close the connection. `reason` is logged at debug level."""
-        if not self._closed:
+        if not self.closed:
             log.debug("closing %s: %s", self._peer, reason)
             self._transport.close()
             self.lost()
@@ -300,9 +304,6 @@ class Session:
                 self.close(str(error))
                 return
             self.set_owner(caller.owner)
-        if key == _API_VERSIONS and version > APIS[key].max_version:
-            self._deliver(request, [codec.unsupported_api_versions(request.correlation_id)])
-            return
         call = Call(
             key,
             version,
@@ -333,6 +334,9 @@ class Session:
         return self._login.refusal(api_key) if self._login is not None else None
 
     def _decode(self, call: Call, request: Request) -> None:
+        if call.api_key == _API_VERSIONS and call.version > APIS[call.api_key].max_version:
+            call.answer_raw([codec.unsupported_api_versions(call.correlation_id)])
+            return
         try:
             message = codec.decode_request(call.api_key, call.version, request.body, codec.INLINE_ITEMS)
         except TooManyItemsError:
@@ -349,7 +353,7 @@ class Session:
                 self._retain(
                     call, min(DECODED_EXPANSION * request.size_bytes, codec.INLINE_ITEMS * ENTITY_BYTES)
                 )
-                if self._closed:
+                if self.closed:
                     return
         request.release_body()
         self._gate.handle(self._handlers[call.api_key], call, message)
@@ -376,13 +380,19 @@ class Session:
             self.close("internal error")
 
     def _answered(self, call: Call, buffers: Sequence[Buffer] | None) -> None:
-        if call.rewrites and buffers is not None and not self._closed:
+        if call.rewrites and buffers is not None and not self.closed:
             self._run_step(call, partial(call.run, self._rewrite(call, buffers)))
             return
         call.stats.observe(stopwatch() - call.started_s)
-        if self._closed:
+        if self.closed:
             return
-        self._deliver(self._calls.pop(call), buffers)
+        ready = self._connection.complete(self._calls.pop(call), buffers)
+        if ready and not self.closed:
+            if not self._out:
+                self._node.scheduler.call_soon(self._write_out)
+            self._out += ready
+        else:
+            self._maybe_resume()
         if call.api_key not in LONG_POLLS:
             self._unfinished -= 1
             if self._queued and not self._unfinished:
@@ -396,30 +406,22 @@ class Session:
             buffers = yield from rewrite(call, buffers)
         self._answered(call, buffers)
 
-    def _deliver(self, request: Request, buffers: Sequence[Buffer] | None) -> None:
-        ready = self._connection.complete(request, buffers)
-        if ready and not self._closed:
-            if not self._out:
-                self._node.scheduler.call_soon(self._write_out)
-            self._out += ready
-        else:
-            self._maybe_resume()
-
     def _write_out(self) -> None:
         """Write all responses of this event-loop iteration at once."""
-        if not self._closed and self._out:
-            if self.tenant is None and not self.is_busy:
+        if not self.closed and self._out:
+            if self.tenant is None and not (self._queued or self._pacer.held):
                 self._pacer.meter.spent_us = 0
             out, self._out = self._out, []
             self._transport.write(out)
-            self._read_on()
+            if self._read_ahead.planned:
+                self._read_on()
 
     def _read_on(self) -> None:
         """Read ahead for the next fetch, once the last response is nearly sent."""
-        if self._read_ahead.planned and self._connection.unsent_bytes <= NEARLY_SENT_BYTES:
+        if self._connection.unsent_bytes <= NEARLY_SENT_BYTES:
             self._read_ahead.run_next()
 
     def _maybe_resume(self) -> None:
-        if not self._reading and self._connection.may_resume and not self._closed:
+        if not self._reading and self._connection.may_resume and not self.closed:
             self._reading = True
             self._transport.set_reading(True)

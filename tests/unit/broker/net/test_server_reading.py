@@ -53,6 +53,8 @@ class Transport:
     def abort(self) -> None:
         self.aborted = True
 
+    close = abort
+
     def set_write_buffer_limits(self, **_: Any) -> None:
         return
 
@@ -269,3 +271,22 @@ def test_only_a_connection_without_requests_is_idle() -> None:
         active.data_received(frame(ApiKey.API_VERSIONS, 0))
         world.scheduler.advance(900)
     assert [one.session.closed for one in (idle, active, waiting)] == [True, False, False]
+
+
+def test_a_paused_request_keeps_the_socket_reading_and_outlives_the_end_of_the_stream() -> None:
+    world, client, transport = connected()
+    resumes, finished = [], []
+
+    def steps() -> Iterator[Any]:
+        yield resumes.append
+        finished.append(transport.aborted)
+
+    world.node.handlers[ApiKey.API_VERSIONS] = lambda node, call, request: call.run(steps())
+    client.data_received(struct.pack(">ihhih", 10, ApiKey.API_VERSIONS, 0, 1, -1))
+    assert transport.reading, "pausing and resuming would cost two system calls for every Join"
+    assert client.eof_received()
+    world.scheduler.run_ready()
+    resumes.pop()()
+    world.scheduler.run_ready()
+    assert finished == [False]
+    assert transport.aborted
