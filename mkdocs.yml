@@ -76,4 +76,5 @@ nav:
       - internals/testing.md
       - internals/model-checking.md
       - internals/performance.md
+      - internals/benchmark-results.md
   - glossary.md

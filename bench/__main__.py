@@ -63,8 +63,9 @@ def main() -> None:
 @click.option(
     "--quick",
     is_flag=True,
-    help="Measure every target within 10 minutes, with more noise. The full run takes about 70 minutes.",
+    help="Measure every target within 10 minutes, with more noise. The full run takes about 75 minutes.",
 )
+@click.option("--warm", is_flag=True, help="With --quick, warm Kafka up as a full run does. Adds 10 minutes.")
 @click.option("--tiny", is_flag=True, hidden=True)
 @click.option("--only", metavar="NAME[,NAME...]", help=f"Run only these workloads: {', '.join(WORKLOADS)}.")
 @click.option("--without-kafka", is_flag=True, help="Measure only sealog; the report has no ratios.")
@@ -77,7 +78,7 @@ def main() -> None:
 )
 @folder_option
 def compare(
-    quick: bool, tiny: bool, only: str | None, without_kafka: bool, out: Path, data: Path | None
+    quick: bool, warm: bool, tiny: bool, only: str | None, without_kafka: bool, out: Path, data: Path | None
 ) -> None:
     """Compare sealog with Apache Kafka in one run on this machine, with stock clients."""
     names = only.split(",") if only else list(IN_QUICK_RUN if quick else WORKLOADS)
@@ -87,7 +88,7 @@ def compare(
     if quick:
         # No target refers to it, and it needs a JVM and a warm-up of its own.
         systems = tuple(name for name in systems if name != KAFKA_TUNED)
-    size = "TINY" if tiny else "QUICK" if quick else "FULL"
+    size = "TINY" if tiny else "FULL" if not quick else "WARM" if warm else "QUICK"
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
         where = machine.describe(Path(place)) | {f"durability of {name}": SYSTEMS[name] for name in systems}
@@ -121,9 +122,7 @@ def publish_report(report: Path) -> None:
 @main.command("baseline")
 @click.argument("checkout", type=click.Path(path_type=Path, file_okay=False, exists=True, resolve_path=True))
 @click.option("--megabytes", default=150, show_default=True, help="Megabytes to produce in each run.")
-@click.option(
-    "--transactions", is_flag=True, help="Compare the CPU time of transactions on three nodes instead."
-)
+@click.option("--transactions", is_flag=True, help="Compare transactions on one node and on three instead.")
 @click.option("--seconds", default=3.0, show_default=True, help="The length of each run of transactions.")
 @click.option("--rounds", default=5, show_default=True)
 @folder_option

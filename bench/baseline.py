@@ -10,17 +10,19 @@ from typing import Any
 from bench.load import JavaLoad
 from bench.report import Result, Table, Target, percentile
 from bench.setting import Samples, alternate
-from bench.systems.cluster import SealogCluster
+from bench.systems.cluster import Cluster, SealogCluster
 from bench.systems.sealog import SealogProcess
 from bench.throughput import Throughput
 from bench.workloads.bulk import Case
+from bench.workloads.cluster import BLOCKS, TOPIC, WIDTH, Placed, place, transact
 
 CASES = (Case(1024, 1), Case(1024, 12), Case(100, 12), Case(1024, 12, 0, "lz4"), Case(1024, 12, 0, "zstd"))
 MAX_LOSS_PERCENT = 10.0
 THIS, BASELINE = "this checkout", "baseline"
-PLAIN = "this checkout, without transactions"
-TRANSACTIONS = {"topic": "txn", "partitions": 32, "width": 4, "producers": 16}
-MAX_CPU_RATIO = 0.5
+MAX_CPU_RATIO = 0.4
+MAX_LATENCY_RATIO = 0.85
+MAX_CLUSTER_CPU_RATIO = 0.65
+"""These three are the targets against commit 3c4ece8a, which handled transactions one by one."""
 
 
 def bulk(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result:
@@ -65,38 +67,53 @@ def bulk(folder: Path, checkout: Path, *, megabytes: int, rounds: int) -> Result
 
 
 def transactions(folder: Path, checkout: Path, *, seconds: float, rounds: int) -> Result:
-    """Compare the CPU time of a transaction on three nodes. Each version places its leaders and coordinators."""
+    """Compare the CPU time and the latency of transactions, on a single broker and on three nodes."""
     result = Result(
         "baseline-transactions",
-        "Transactions on three nodes against a baseline",
-        f"{TRANSACTIONS['producers']} producers write a 1 KB record to each of {TRANSACTIONS['width']} partitions "
-        f"per transaction, with replication factor 3. Medians of {rounds} alternating rounds of {seconds:g} s. "
-        "Latency and CPU time per transaction, over all nodes, are in milliseconds. Idempotent producers that "
-        "write the same records show what replication alone costs.",
+        "Transactions against a baseline",
+        f"A transaction writes a 1 KB record to each of {WIDTH} partitions. On three nodes these have three leaders "
+        f"and replication factor 3. Medians of {rounds} alternating rounds of {seconds:g} s. Latency and CPU time per "
+        "transaction, over all nodes, are in milliseconds.",
     )
-    table = Table("", ["version", "partitions", "transactions/s", "p50", "p99", "CPU"])
-    with (
-        JavaLoad() as load,
-        SealogCluster(folder / "this") as this,
-        SealogCluster(folder / "baseline", checkout=checkout) as baseline,
-    ):
-        clusters = {BASELINE: baseline, THIS: this}
-
-        def measure(spread: bool, name: str) -> dict[str, Any]:
-            shape = {**TRANSACTIONS, "spread": spread, "plain": name == PLAIN}
-            return load.ask("concurrent", clusters.get(name, this), **shape, seconds=seconds, warmup_s=0.5)
-
-        for name, cluster in clusters.items():
-            load.ask("topic", cluster, topic="txn", partitions=TRANSACTIONS["partitions"], replication=3)
-            measure(True, name)  # warms up the JVM
-        for where, spread in ("adjacent", False), ("spread", True):
-            runs = alternate([*clusters, PLAIN], rounds, partial(measure, spread))
-            times = {name: Samples.of_times(found, "txn") for name, found in runs.items()}
-            for name, ms in times.items():
-                rate = percentile([one["per_second"] for one in runs[name]], 50)
-                table.rows.append([name, where, rate, ms.p50, ms.p99, ms.broker_cpu_ms])
-            cpu = times[THIS].broker_cpu_ms, times[BASELINE].broker_cpu_ms
-            what = f"CPU per transaction, {where} partitions"
-            result.targets.append(Target.ratio(what, *cpu, "ms", at_most=MAX_CPU_RATIO))
+    table = Table("", ["version", "nodes", "producers", "transactions/s", "p50", "p99", "CPU"])
     result.tables.append(table)
+
+    def compare(this: Placed, baseline: Placed, producers: int) -> tuple[Samples, Samples]:
+        systems, nodes = {THIS: this, BASELINE: baseline}, len(this.cluster.nodes)
+
+        def measure(name: str) -> dict[str, Any]:
+            return transact(
+                result, load, systems[name], producers=producers, spread=nodes > 1, seconds=seconds
+            )
+
+        alternate(list(systems), 2 if not table.rows else 1, measure)  # warms up the JVM
+        runs = alternate(list(systems), rounds, measure)
+        times = {name: Samples.of_times(found, "txn") for name, found in runs.items()}
+        for name, ms in times.items():
+            rate = percentile([one["per_second"] for one in runs[name]], 50)
+            table.rows.append([name, nodes, producers, rate, ms.p50, ms.p99, ms.broker_cpu_ms])
+        return times[THIS], times[BASELINE]
+
+    def add_target(text: str, new_ms: float, old_ms: float, limit: float) -> None:
+        result.targets.append(Target.ratio(text, new_ms, old_ms, "ms", at_most=limit))
+
+    with JavaLoad() as load:
+        with (
+            Cluster({1: SealogProcess(folder / "this")}) as this,
+            Cluster({1: SealogProcess(folder / "baseline", checkout=checkout)}) as baseline,
+        ):
+            for broker in this, baseline:
+                load.ask("topic", broker, topic=TOPIC, partitions=sum(BLOCKS))
+            singles = Placed(this, [], [], []), Placed(baseline, [], [], [])
+            new, old = compare(*singles, 64)
+            add_target("One node, 64 producers: CPU", new.broker_cpu_ms, old.broker_cpu_ms, MAX_CPU_RATIO)
+            new, old = compare(*singles, 1)
+            add_target("One node, one producer: p50", new.p50, old.p50, MAX_LATENCY_RATIO)
+        with (
+            SealogCluster(folder / "these") as this,
+            SealogCluster(folder / "baselines", checkout=checkout) as baseline,
+        ):
+            new, old = compare(place(load, this, 16), place(load, baseline, 16), 16)
+            cpu = new.broker_cpu_ms, old.broker_cpu_ms
+            add_target("Three nodes, 16 producers: CPU", *cpu, MAX_CLUSTER_CPU_RATIO)
     return result

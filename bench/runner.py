@@ -17,9 +17,9 @@ from bench.report import Report
 from bench.setting import Setting
 from bench.workloads import ON_SHARED_BROKERS, WORKLOADS
 
-WARMUP_TRANSACTIONS = {"TINY": 2, "QUICK": 45_000, "FULL": 150_000}
-"""By size: what a shared Kafka broker runs before anything is measured. Its JIT compiler rests after about 35,000."""
-TIME_LIMIT_S = {"TINY": 300, "QUICK": 420, "FULL": 3600}
+WARMUP_TRANSACTIONS = {"TINY": 2, "QUICK": 45_000, "WARM": 300_000, "FULL": 300_000}
+"""By size: what a shared Kafka broker runs before anything is measured. Only 300,000 make it fully warm."""
+TIME_LIMIT_S = {"TINY": 300, "QUICK": 420, "WARM": 420, "FULL": 3600}
 """By size: when a workload counts as hung. Starting and warming up a broker has a limit of its own."""
 WARMUP_LIMIT_S = 1200
 
@@ -38,7 +38,9 @@ def run(report: Report, setting: Setting, names: Sequence[str], size: str, file:
                     _time_limit(TIME_LIMIT_S[size]),
                 ):
                     own = replace(setting, folder=Path(folder), shared=pool)
-                    report.results.append(WORKLOADS[name].run(own, **getattr(WORKLOADS[name], size)))
+                    workload = WORKLOADS[name]
+                    sizes = getattr(workload, size) if hasattr(workload, size) else workload.QUICK
+                    report.results.append(workload.run(own, **sizes))
             except Exception:  # noqa: BLE001 - reported, and the other workloads still run
                 report.failed.append(name)
                 traceback.print_exc()

@@ -30,15 +30,12 @@ class SealogProcess(ServerProcess):
         super().__init__(data, port=port, env=env)
         self.settings = dict(settings or {})
         self.program = list(program)
-        self._checkout = checkout
         if checkout is not None:
             # `python -m broker` looks in the working directory first.
             self.program = ["sh", "-c", 'cd "$0" && exec "$@"', str(checkout), *program]
 
     def command(self) -> Sequence[str]:
-        args = ["serve", "--data", str(self.data), "--listen", self.address]
-        if self._checkout is None:  # Older versions do not have this flag.
-            args += ["--admin-listen", "off"]
+        args = ["serve", "--data", str(self.data), "--listen", self.address, "--admin-listen", "off"]
         if self.settings:
             file = self.data.with_name(f"{self.data.name}.toml")
             file.parent.mkdir(parents=True, exist_ok=True)

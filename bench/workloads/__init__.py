@@ -1,6 +1,7 @@
 """The workloads of the comparison with Apache Kafka, in report order.
 
-Each module defines `run(setting, **size)` and the sizes TINY (smoke tests), QUICK and FULL.
+Each module defines `run(setting, **size)` and the sizes TINY (smoke tests), QUICK and FULL. It may define WARM for
+`--quick --warm`, which otherwise uses QUICK.
 """
 
 from __future__ import annotations

@@ -26,6 +26,7 @@ QUICK = {
     "rounds": 2,
     "optimizing": False,
 }
+WARM = {"producers": (16,), "seconds": 3.0, "warmup_s": 300.0, "megabytes": 0, "rounds": 3}
 FULL = {"producers": (1, 16), "seconds": 4.0, "warmup_s": 300.0, "megabytes": 150, "rounds": 3}
 
 SINGLE = "sealog, single broker"
@@ -37,7 +38,7 @@ SPREADS = {"one leader": False, "three leaders": True}
 
 
 @dataclass(frozen=True, slots=True)
-class _Placed:
+class Placed:
     """A running cluster, the leader of each partition of `TOPIC`, and the transactional ids and their coordinators."""
 
     cluster: Cluster
@@ -96,15 +97,15 @@ def run(
             setting.say(f"cluster: warming up {name}")
             with setting.warming_up():
                 cluster = stack.enter_context(makers[name](setting.new_folder(name)))
-                placed[name] = _place(load, cluster, max(producers))
+                placed[name] = place(load, cluster, max(producers))
                 length = warmup_s if name == KAFKA else warmup_s / 15
-                _transact(result, load, placed[name], producers=max(producers), spread=True, seconds=length)
+                transact(result, load, placed[name], producers=max(producers), spread=True, seconds=length)
         single = Cluster({1: stack.enter_context(setting.system(SEALOG))})
         load.ask("topic", single, topic=TOPIC, partitions=sum(BLOCKS))
-        systems = placed | {SINGLE: _Placed(single, [], [], [])}
+        systems = placed | {SINGLE: Placed(single, [], [], [])}
 
         def measure(count: int, spread: bool, name: str) -> dict[str, Any]:
-            return _transact(result, load, systems[name], producers=count, spread=spread, seconds=seconds)
+            return transact(result, load, systems[name], producers=count, spread=spread, seconds=seconds)
 
         for count, (where, spread) in product(producers, SPREADS.items()):
             setting.say(f"cluster: {count} producers, {where}")
@@ -127,17 +128,18 @@ def run(
     return result
 
 
-def _place(load: JavaLoad, cluster: Cluster, producers: int) -> _Placed:
+def place(load: JavaLoad, cluster: Cluster, producers: int) -> Placed:
+    """Create `TOPIC` and choose transactional ids, so that each node leads and coordinates an equal share."""
     nodes = sorted(cluster.nodes)
     coordinators = [nodes[number % len(nodes)] for number in range(producers)]
     ids = placement.transactional_ids(cluster, coordinators)
     replicas = placement.assignment(nodes, BLOCKS)
     load.ask("topic", cluster, topic=TOPIC, partitions=len(replicas), assignment=replicas)
-    return _Placed(cluster, [one[0] for one in replicas], ids, coordinators)
+    return Placed(cluster, [one[0] for one in replicas], ids, coordinators)
 
 
-def _transact(
-    result: Result, load: JavaLoad, placed: _Placed, *, seconds: float, **values: Any
+def transact(
+    result: Result, load: JavaLoad, placed: Placed, *, seconds: float, **values: Any
 ) -> dict[str, Any]:
     """Run transactions. A failed run is noted and repeated once: with few cores, a stalled leader can be deposed."""
     values |= {"topic": TOPIC, "partitions": sum(BLOCKS), "width": WIDTH, "ids": placed.ids}
@@ -164,7 +166,7 @@ def _targets(what: str, rates: dict[str, float], times: dict[str, Samples]) -> l
     return targets
 
 
-def _bulk(load: JavaLoad, placed: dict[str, _Placed], megabytes: int, rounds: int) -> Table:
+def _bulk(load: JavaLoad, placed: dict[str, Placed], megabytes: int, rounds: int) -> Table:
     def produce(name: str) -> float:
         address = placed[name].cluster.address
         return throughput.produce(load, address, TOPIC, records=megabytes * 1_000_000 // 1024).megabytes_per_s

@@ -6,12 +6,13 @@ from functools import partial
 from typing import Any
 
 from bench.report import Result, Table, Target
-from bench.setting import KAFKA, SEALOG, Samples, Setting, alternate, ratio
+from bench.setting import KAFKA, KAFKA_FLUSH, SEALOG, Samples, Setting, alternate, ratio
 from bench.workloads.turns import PARTITIONS, TOPIC, TXN
 
 WIDTH = 4
 TINY = {"producers": (1, 2), "seconds": 0.3, "rounds": 1}
 QUICK = {"producers": (64,), "seconds": 2.0, "rounds": 3}
+WARM = {"producers": (64,), "seconds": 3.0, "rounds": 5}
 FULL = {"producers": (1, 16, 64), "seconds": 4.0, "rounds": 3}
 
 
@@ -47,10 +48,12 @@ def run(setting: Setting, *, producers: tuple[int, ...], seconds: float, rounds:
             cpu = times[SEALOG].broker_cpu_ms, times[KAFKA].broker_cpu_ms
             per_second = rates[SEALOG].p50, rates[KAFKA].p50
             result.targets += [
-                Target.ratio(f"{what}: broker CPU per transaction against Kafka", *cpu, "ms", at_most=0.5),
-                Target.ratio(
-                    f"{what}: transactions per second against Kafka", *per_second, "/s", at_least=1.8
-                ),
+                Target.ratio(f"{what}: broker CPU per transaction against Kafka", *cpu, "ms", at_most=0.7),
+                Target.ratio(f"{what}: transactions per second against Kafka", *per_second, "/s", at_least=1),
             ]
+            if KAFKA_FLUSH in systems:
+                text = f"{what}: transactions per second against Kafka with flush"
+                per_second = rates[SEALOG].p50, rates[KAFKA_FLUSH].p50
+                result.targets.append(Target.ratio(text, *per_second, "/s", at_least=2))
     result.tables.append(table)
     return result

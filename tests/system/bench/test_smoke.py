@@ -12,7 +12,7 @@ from types import ModuleType
 
 import pytest
 
-from bench import pool, render, throughput
+from bench import baseline, calls, pool, render, throughput
 from bench.figures import FIGURES, profile
 from bench.load import JavaLoad, LoadFailed
 from bench.report import Report, Result
@@ -134,6 +134,24 @@ def test_cached_benchmark_data_is_written_once(tmp_path: Path, share: Callable[[
     assert written["transactions"] >= 20
     restart.run(tmp_path, **restart.TINY)
     assert json.loads(note.read_text()) == written
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.soak)])
+def test_calls_are_counted_on_every_node(tmp_path: Path, nodes: int) -> None:
+    result = calls.run(tmp_path, nodes=nodes, producers=3, transactions=20, top=10_000)
+    check(result)
+    # Each replica updates the producer's state once for each of the four batches.
+    assert dict(result.tables[0].rows)["segment/producers.py: update"] == pytest.approx(4 * nodes, rel=0.3)
+
+
+@pytest.mark.soak
+def test_transactions_are_compared_with_a_baseline(
+    tmp_path: Path, share: Callable[[ModuleType], None]
+) -> None:
+    share(baseline)
+    result = baseline.transactions(tmp_path, CHECKOUT, seconds=1, rounds=1)
+    check(result)
+    assert len(result.targets) == 3
 
 
 def test_records_that_are_refused_give_no_rate(tmp_path: Path, load: JavaLoad) -> None:
