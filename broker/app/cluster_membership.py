@@ -86,7 +86,7 @@ class ClusterMembership:
         peers, disk, scheduler = env.peers, env.disk, env.scheduler
         self.has_peers = bool(peers)
         self.group: Group | None = None
-        self.is_stopping = False
+        self.is_stopping = self._is_closed_to_clients = False
         self._node = node
         self.node_id = node.rpc.node_id
         self._scheduler = scheduler
@@ -228,7 +228,7 @@ class ClusterMembership:
         if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
             brokers = self._recorded_brokers(members) | brokers
         brokers[self.node_id] = self._node.broker
-        return [brokers[node] for node in sorted(brokers)]
+        return [brokers[node] for node in sorted(brokers) if node not in self.directory.closed_to_clients]
 
     def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
         found = {}
@@ -294,6 +294,11 @@ class ClusterMembership:
 
     # Sending.
 
+    def close_to_clients(self) -> None:
+        """Tell the peers to stop sending clients to this node."""
+        self._is_closed_to_clients = True
+        self.directory.tick()
+
     def announce_deletion(self) -> None:
         """Send a heartbeat now, so that peers learn of a topic's deletion before a client can reuse its name."""
         if (heartbeat := self._heartbeat()) is not None:
@@ -341,6 +346,7 @@ class ClusterMembership:
             leaders_digest=self._leaders_digest,
             deletion_lsn=node.topics.deletion_lsn,
             awaits_metadata=node.rebuilds.awaits_metadata,
+            closed_to_clients=self._is_closed_to_clients,
         )
 
     def _share_leaders(self) -> None:

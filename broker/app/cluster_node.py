@@ -357,6 +357,7 @@ class ClusterNode:
         if self.membership.group is not None:
             self.membership.group.raft.may_campaign = False
         await self.leaderships.transfer_all_leaderships()
+        self.membership.close_to_clients()
 
     async def _stop(self) -> None:
         await self._transfer_all_leaderships()

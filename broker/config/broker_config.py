@@ -164,6 +164,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """A node whose disk takes longer for one operation reports it, and leaves its ranges to its peers until it ends."""
     num_partitions: Positive = 1
     auto_create_topics: bool = True
+    delete_topic_enable: bool = True
+    """Whether topics can be deleted. The controller's value counts, so use the same on all nodes."""
     message_max_bytes: Positive = 1_048_588
     segment_bytes: Annotated[int, Meta(ge=1 << 16, le=(1 << 31) - 1)] = 1 << 30
     retention_ms: Annotated[int, Meta(ge=-1)] = -1

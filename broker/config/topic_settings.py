@@ -207,7 +207,9 @@ SEGMENT_MS: Final = _define(
 
 _FLUSH = "Data is flushed before an `acks=all` write or a commit is acknowledged, otherwise within `flush_linger_ms`."
 _THROTTLE = "Replication is not throttled."
+_COPY_LAG = "A sealed segment is uploaded as soon as its transactions are resolved."
 
+_store_only("errors.deadletterqueue.group.enable", values.boolean(), False, "There are no share groups.")
 _store_only("file.delete.delay.ms", values.int64(0), 0, "Files are deleted at once.", "log.segment.delete.delay.ms")
 _store_only("flush.messages", values.int64(1), LONG_MAX, _FLUSH, "log.flush.interval.messages")
 _store_only("flush.ms", values.int64(0), LONG_MAX, _FLUSH)
@@ -216,8 +218,12 @@ _store_only("index.interval.bytes", values.int32(0), 4096, "The index has one en
             "log.index.interval.bytes")
 _store_only("internal.segment.bytes", values.int32(), None, "Kafka uses it in its own tests. Set `segment.bytes`.")
 _store_only("leader.replication.throttled.replicas", values.replica_list(), (), _THROTTLE)
+_store_only("max.decompressed.message.bytes", values.int32(1, 2147483639), 2147483639,
+            "A batch may decompress to 128 MiB, whatever the size of its records.", "max.decompressed.message.bytes")
 _store_only("preallocate", values.boolean(), True, "Segment files always grow in preallocated steps.",
             "log.preallocate")
+_store_only("remote.copy.lag.bytes", values.int64(-1), -1, _COPY_LAG, "log.remote.copy.lag.bytes")
+_store_only("remote.copy.lag.ms", values.int64(-1), 0, _COPY_LAG, "log.remote.copy.lag.ms")
 _store_only("segment.index.bytes", values.int32(4), 10 << 20, "The index is stored in the segment's footer.",
             "log.index.size.max.bytes")
 _store_only("segment.jitter.ms", values.int64(0), 0, "Segments are sealed without a random delay.")

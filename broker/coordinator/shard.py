@@ -138,6 +138,7 @@ class CoordinatorShard:
             groups.group_ids,
             lambda group_id: groups.delete(group_id, lambda _: None),
             stored.empty_since_ms,
+            self.scheduler.now_ms,
         )
 
     def arm_group_timer(self) -> None:

@@ -6,6 +6,8 @@ An offset expires when the retention time has passed:
 - in a group with known subscriptions, since the commit, if no member subscribes to the topic;
 - in a group that never had members, since the commit.
 
+OffsetCommit v2 to v4 may give a retention time of its own, which always counts from the commit.
+
 Offsets with a pending transactional commit are kept. An empty group without offsets is deleted. Source: Kafka's
 OffsetMetadataManager; KIP-211, KIP-496.
 
@@ -41,6 +43,7 @@ class OffsetExpiry:
         group_ids: Callable[[], list[str]],
         delete_group: DeleteGroup,
         empty_since_ms: EmptySince,
+        now_ms: Callable[[], int],
     ) -> None:
         """Create a sweeper, which has no timer of its own.
 
@@ -55,6 +58,7 @@ class OffsetExpiry:
         self._group_ids = group_ids
         self._delete_group = delete_group
         self._empty_since_ms = empty_since_ms
+        self._now_ms = now_ms
         self._remaining: list[str] = []
         """The groups that the current sweep has yet to inspect."""
 
@@ -89,6 +93,8 @@ class OffsetExpiry:
             if topic is None:
                 return True
             is_used = in_use is None or topic.name in in_use or at in pending
+            if not is_used and (retention_ms := self._offsets.retention_ms(group_id, at)) >= 0:
+                return commit_ms + retention_ms <= self._now_ms()
             return not is_used and max(commit_ms, empty_since_ms) <= before_ms
 
         expired = [at for at, commit_ms in committed if is_expired(at, commit_ms)]

@@ -156,6 +156,11 @@ class GroupOffsets:
                 yield keys.parse_partition(key), record.value[3]
             after, limit = page[-1][0], _PAGE_KEYS
 
+    def retention_ms(self, group_id: str, partition: PartitionId) -> int:
+        """Return `Offset.retention_ms` of a stored offset."""
+        record = self._store.get(keys.group_offset(group_id, *partition))
+        return -1 if record is None else stored_offset(record.value).retention_ms
+
     def commit(self, group_id: str, offsets: Offsets, now_ms: int) -> int:
         """Commit offsets outside a transaction, and return the lsn. Raises StoreFailed or InvalidOperation."""
         if self.pending.charges is not None:

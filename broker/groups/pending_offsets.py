@@ -39,6 +39,8 @@ class Offset(Struct, frozen=True, array_like=True):
     metadata: str
     owner: str = ""
     """Who is charged for it."""
+    retention_ms: int = -1
+    """Replaces the broker's retention time unless it is negative (OffsetCommit v2 to v4)."""
 
 
 Offsets = Mapping[PartitionId, Offset]
@@ -328,7 +330,8 @@ def committed_op(group_id: str, partition: PartitionId, offset: Offset, now_ms: 
 
 def _put(key: str, offset: Offset, last_field: int) -> Op:
     value = [offset.offset, offset.leader_epoch, offset.metadata, last_field]
-    return Put(key, [*value, offset.owner] if offset.owner else value)
+    has_more = offset.owner or offset.retention_ms >= 0
+    return Put(key, [*value, offset.owner, offset.retention_ms] if has_more else value)
 
 
 def stored_offset(value: list[Any]) -> Offset:

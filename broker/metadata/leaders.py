@@ -17,6 +17,7 @@ class Leaders:
 
     def __init__(self) -> None:
         self._status: dict[int, LeaderStatus] = {}
+        self._terms: dict[int, int] = {}
 
     def apply_all(self, node: int, leaders: Mapping[int, LeaderStatus]) -> set[int]:
         """Apply an `AllLeaders` message from `node`. Return the groups whose status changed."""
@@ -39,6 +40,7 @@ class Leaders:
                 or (status.leader == node and status.term == known.term and status != known)
             ):
                 self._status[group] = status
+                self._terms[group] = max(status.term, self.last_term(group))
                 changed.add(group)
         for group in resigned:
             known = self._status.get(group)
@@ -50,6 +52,11 @@ class Leaders:
     def get(self, group: int) -> LeaderStatus | None:
         return self._status.get(group)
 
+    def last_term(self, group: int) -> int:
+        """Return the highest term in which a leader was reported, even if it has resigned. 0 if there was none."""
+        return self._terms.get(group, 0)
+
     def forget(self, group: int) -> None:
         """Drop a range that no longer exists."""
         self._status.pop(group, None)
+        self._terms.pop(group, None)

@@ -43,6 +43,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """The metadata index of the last deletion of a topic that the sender has seen."""
     awaits_metadata: bool = False
     """The sender has lost its data, and takes every range that it learns of for one that it may have had."""
+    closed_to_clients: bool = False
+    """The sender is stopping and has transferred what leaderships it could. Metadata must no longer list it."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

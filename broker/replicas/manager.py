@@ -500,6 +500,10 @@ class ReplicaManager:
             return hosted.range.group.raft.log.last_term or 0
         return self._hard_states.state(hosted.number).term
 
+    def stored_term(self, group: int) -> int:
+        """Return the term in a range's hard state, which is known before its replica is open. 0 if there is none."""
+        return 0 if self.has_dropped(group) else self._hard_states.state(group).term
+
     def led(self) -> list[HostedReplica]:
         """Return the replicas that this node leads."""
         return [hosted for hosted in self.hosted.values() if self.leads(hosted)]

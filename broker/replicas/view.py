@@ -255,7 +255,12 @@ class RangesView:
             one.id == known.leader for one in self.members.brokers()
         )
         leader = known.leader if is_listed else NO_NODE
-        return Leadership(leader, known.epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
+        epoch = known.epoch
+        if leader == NO_NODE:
+            # Never -1, on which clients forget the epoch that they know. They ignore one that is merely too low.
+            stored = self._replica_manager.stored_term(group)
+            epoch = max(epoch, stored, self._leaders.last_term(group), self._topics.ranges[group].base_term)
+        return Leadership(leader, epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
 
     def _never_had_a_leader(self, group: int) -> bool:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
@@ -265,7 +270,7 @@ class RangesView:
         replica = hosted.replica if hosted is not None else None
         if replica is not None:
             return not replica.last_index
-        return self.of_group(group).epoch <= self._topics.ranges[group].base_term
+        return max(self.of_group(group).epoch, self._replica_manager.stored_term(group)) <= self._topics.ranges[group].base_term
 
     def of_group(self, group: int) -> Leadership:
         """Return a range's leadership, from the local replica or from other nodes' reports, whichever is newer."""

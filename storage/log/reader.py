@@ -101,6 +101,7 @@ class ReadResult(Struct, frozen=True):
     last_skipped: StoredBatchMeta | None
     bytes: int
     reached_limit: bool
+    skipped_bytes: int
 
 
 def read(
@@ -142,17 +143,17 @@ def read(
             last_skipped = batch
             skipped += size
             if skipped >= skip_scan_bytes or visited >= max_visited:
-                return ReadResult(batches, batch.meta, total, batch.last_offset + 1 >= limit_offset)
+                return ReadResult(batches, batch.meta, total, batch.last_offset + 1 >= limit_offset, skipped)
             continue
         if total + size > max_bytes and (batches or not at_least_one):
-            return ReadResult(batches, None, total, False)
+            return ReadResult(batches, None, total, False, skipped)
         last_skipped = None
         batches.append(batch)
         total += size
         if total >= max_bytes or visited >= max_visited:
             # The result is full. The next read handles whatever follows.
-            return ReadResult(batches, None, total, batch.last_offset + 1 >= limit_offset)
-    return ReadResult(batches, last_skipped.meta if last_skipped is not None else None, total, True)
+            return ReadResult(batches, None, total, batch.last_offset + 1 >= limit_offset, skipped)
+    return ReadResult(batches, last_skipped.meta if last_skipped is not None else None, total, True, skipped)
 
 
 def expect(log: PartitionLog, offset: int, *, limit_offset: int, size_bytes: int) -> None:

@@ -28,6 +28,8 @@ class Slice(Struct, frozen=True):
     records: list[Buffer]
     size_bytes: int
     next_offset: int = -1
+    skipped_bytes: int = 0
+    """The size of the aborted batches that were left out."""
 
 
 _NOTHING = Slice([], 0)
@@ -187,7 +189,7 @@ class Partition:
             records.append(control)
             size += len(control)
             next_offset = skipped.last_offset + 1
-        return Slice(records, size, next_offset)
+        return Slice(records, size, next_offset, found.skipped_bytes)
 
     def expect(self, offset: int, *, read_committed: bool, size_bytes: int) -> None:
         """Start read-ahead for an upcoming fetch of `size_bytes` from `offset`.

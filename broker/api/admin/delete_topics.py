@@ -36,6 +36,10 @@ def handle(node: Controller, call: Call, request: DeleteTopicsRequest) -> Steps[
     for (name, topic_id), key in known_as.items():
         yield 5
         pending.expect()
+        if not node.config.delete_topic_enable:
+            code = ErrorCode.topic_deletion_disabled if call.version >= 3 else ErrorCode.invalid_request
+            report(name, topic_id, KafkaError(code, "topic deletion is disabled by delete.topic.enable"))
+            continue
         if times[key] > 1 or (name is None) is (topic_id is None):
             report(
                 name,

@@ -102,9 +102,9 @@ class _Fetch:
         self._call = call
         self._request = request
         self._wait_ms = to_ms(request.max_wait)
-        self._min_bytes = request.min_bytes
         limits = node.config.limits
         allowed = min(request.max_bytes, limits.fetch_bytes)
+        self._min_bytes = min(request.min_bytes, allowed)
         self._max_bytes = min(allowed, max(limits.fetch_answer_bytes, request.min_bytes))
         self._view = node.cluster
         self._reader = PartitionReader(node, call, request, session)
@@ -190,7 +190,7 @@ class _Fetch:
                 return
         # A closed session has no partitions either.
         is_over = session is not None and (not len(session) or session.epoch != self._epoch)
-        has_enough = not reader.is_unsure and (final or size >= self._min_bytes)
+        has_enough = not reader.is_unsure and final
         if has_enough or is_over or self._is_expired or self._wait_ms <= 0:
             self._stop_waiting()
             if self._call.tenant is not None and size:
@@ -253,7 +253,7 @@ class _Fetch:
         left = self._max_bytes
         if self._call.tenant is not None:
             left = min(left, max(1, self._call.tenant.spare_bytes()))
-        size = 0
+        size = available = 0
         final = self._reader.is_unsure = self._reader.has_remote_records = False
         is_watching = self._session is not None or bool(self._watched)
         authorizer = self._node.access.authorizer
@@ -305,6 +305,7 @@ class _Fetch:
             redirected = result.preferred_read_replica != NO_NODE
             final = final or redirected or result.error is not ErrorCode.none
             size += one.size_bytes
+            available += one.available_bytes
             # If the response limit cut one partition short, no other batch fits either.
             left = 0 if one.is_cut else left - one.size_bytes
             if one.next is not None:
@@ -313,7 +314,7 @@ class _Fetch:
         final = final or self._reader.has_remote_records
         if self._reader.awaits_remote and (self._wait_ms <= 0 or self._min_bytes <= 0):
             self._wait_ms, self._min_bytes = REMOTE_WAIT_MS, 1
-        return topics, size, final or (self._session is None and not topics)
+        return topics, size, final or available >= self._min_bytes or (self._session is None and not topics)
 
     def _pause(self, step: int | Wait, read_bytes: int) -> Steps[None]:
         self._call.retain(read_bytes)

@@ -42,6 +42,8 @@ class PartitionRead(Struct, frozen=True):
     size_bytes: int
     next: Wanted | None
     is_cut: bool
+    available_bytes: int = 0
+    """What counts towards `min_bytes`. As in Kafka, that is the log's bytes up to the limits, sent or not."""
 
 
 class PartitionReader:
@@ -133,7 +135,7 @@ class PartitionReader:
                 stable = UNKNOWN_OFFSET
                 self.is_unsure |= not self.current.is_in_doubt(partition)
             records: list[Any] = []
-            size = 0
+            size = available = 0
             wanted: Wanted | None = None
             is_cut = False
             if one.fetch_offset < limit and replica == NO_NODE:
@@ -146,6 +148,9 @@ class PartitionReader:
                     # A remote partition whose data has yet to arrive must not hold up the partitions after it.
                     is_remote = one.fetch_offset < partition.log_start_offset
                     is_cut = has_more and left < one.partition_max_bytes and not is_remote
+                    allowed = min(left, one.partition_max_bytes)
+                    is_full = has_more and not is_remote and (size > 0 or not first)
+                    available = max(size, allowed if is_full else min(allowed, size + found.skipped_bytes))
                     if size:
                         self.sent.append((partition, size))
                         wanted = wanted._replace(offset=found.next_offset) if has_more else None
@@ -164,6 +169,7 @@ class PartitionReader:
                 size,
                 wanted,
                 is_cut,
+                available,
             )
         except KafkaError as refused:
             result = FetchPartitionResult(one.partition, refused.code)

@@ -25,7 +25,8 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
         code, epoch, end_offset = ErrorCode.none, _UNDEFINED, _UNDEFINED
         try:
             partition = node.topics.partition(node.topics.get(name), wanted.partition)
-            if not view.leads(partition):
+            # The successor of a split or merged range may have served later offsets and epochs.
+            if not view.leads(partition) or partition.log.is_retired:
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, wanted.current_leader_epoch)
             epoch, end_offset = end_of_epoch(partition, wanted.leader_epoch)
@@ -49,7 +50,9 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
 def end_of_epoch(partition: Partition, epoch: int) -> tuple[int, int]:
     """Return the highest epoch up to `epoch` that has records, and its end offset. Both are -1 for a future epoch."""
     term = partition.log.term
-    if epoch == term:
+    # Terms begin at 1, so epoch 0 says nothing about the client's position. Clients such as sarama commit it when they
+    # know no epoch, which works on Kafka because its first epoch is 0.
+    if epoch in (0, term):
         return epoch, partition.end_offset
     if epoch < 0 or epoch > term:
         return _UNDEFINED, _UNDEFINED

@@ -56,7 +56,7 @@ def _member(node: CoordinatorShard, member: ConsumerMemberDescription) -> Any:
         "rack_id": member.rack_id,
         "member_epoch": member.member_epoch,
         "client_id": member.client_id,
-        "client_host": member.client_host,
+        "client_host": f"/{member.client_host}",  # As Java prints an address. Tools cut the slash off.
         "subscribed_topic_names": member.topics,
         "subscribed_topic_regex": member.pattern,
         "assignment": _assignment(node, member.assignment),

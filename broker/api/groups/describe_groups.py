@@ -49,7 +49,7 @@ def _group(node: CoordinatorShard | ErrorCode, call: Call, group_id: str, asked:
                 "member_id": member.member_id,
                 "group_instance_id": member.group_instance_id,
                 "client_id": member.client_id,
-                "client_host": member.client_host,
+                "client_host": f"/{member.client_host}",  # As Java prints an address. Tools cut the slash off.
                 "member_metadata": member.metadata,
                 "member_assignment": member.assignment,
             }

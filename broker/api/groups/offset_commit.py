@@ -8,12 +8,15 @@ from functools import partial
 from typing import Any
 from uuid import UUID
 
+from msgspec.structs import replace
+
 from broker.api.waits import await_deletions, catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.net.call import Call, Fields, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from txn.store import InvalidOperation, StoreFailed
+from wire.codec.building import to_ms
 from wire.errors import ErrorCode
 from wire.request_types import OffsetCommitRequest
 
@@ -41,6 +44,9 @@ def handle(node: CoordinatorShard, call: Call, request: OffsetCommitRequest) -> 
     if not offsets:
         answer()
         return
+    retention_ms = to_ms(request.retention_time) if hasattr(request, "retention_time") else -1
+    if retention_ms >= 0:
+        offsets = {at: replace(one, retention_ms=retention_ms) for at, one in offsets.items()}
     try:
         lsn = node.offsets.commit(request.group_id, offsets, node.scheduler.now_ms())
     except InvalidOperation:

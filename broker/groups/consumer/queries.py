@@ -72,7 +72,7 @@ def describe(group: ConsumerGroup, assignor: str) -> ConsumerGroupDescription:
         group.group_id,
         group.state,
         group.epoch,
-        group.assignment_epoch,
+        group.assignment_epoch if group.members else group.epoch,  # An empty group has nothing to assign.
         assignor,
         tuple(_describe(member, group.target_of(member.member_id)) for member in group.members.values()),
     )

@@ -27,10 +27,9 @@ PEER_MESSAGES: Final = 1
 """The group id in the frames of typed peer messages. No Raft group has it."""
 HEARTBEAT_MS: Final = 300
 SILENT_MS: Final = 3000
-ADVERTISE_MS: Final = 60_000
-"""A silent node stays in Metadata responses for this long. librdkafka discards a broker that Metadata no longer
-lists, and can then send later batches elsewhere before those in flight to that broker. It retries the batches in
-doubt under a new epoch, which duplicates them. After its default `socket.timeout.ms`, nothing is in flight any more."""
+ADVERTISE_MS: Final = 3 * SILENT_MS
+"""A silent node stays in Metadata responses for this long, like Kafka's `broker.session.timeout.ms`. Clients abandon
+their requests to a broker that is no longer listed, which a short pause does not justify."""
 
 Address = tuple[str, int]
 
@@ -80,6 +79,8 @@ class PeerDirectory:
         """Nodes that an unsafe recovery excluded. They stay connected only to be sent `NodeRemoved`."""
         self.stopped: set[int] = set()
         """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
+        self.closed_to_clients: set[int] = set()
+        """Nodes whose last heartbeat had `closed_to_clients`."""
         self.disk_full: set[int] = set()
         """Nodes whose last heartbeat said that their disk is full."""
         self.awaiting_metadata: set[int] = set()
@@ -150,6 +151,7 @@ class PeerDirectory:
         if heartbeat.serving:
             self.stopped.discard(node)
         for nodes, applies in (
+            (self.closed_to_clients, heartbeat.closed_to_clients),
             (self.disk_full, heartbeat.disk_full),
             (self.awaiting_metadata, heartbeat.awaits_metadata),
         ):

@@ -8,6 +8,10 @@ from tests.simulation.engine.network import Gone
 from tests.simulation.history import OffsetListed, Read
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
+from wire.records.batch import parse_header
+
+EpochEnds = dict[int, int]
+"""By leader epoch, the offset after the last batch that a Fetch returned."""
 
 
 class Reader(Actor):
@@ -17,12 +21,14 @@ class Reader(Actor):
         topic = self.options["topic"]
         committed = self.options.get("committed", True)
         positions: dict[int, int] = {}
+        epochs: dict[int, EpochEnds] = {}
         while not self.over:
             for partition in range(self.world.partitions.get(topic, 0)):
                 positions.setdefault(partition, 0)
             if self.random.random() < 0.05:
                 positions = dict.fromkeys(positions, 0)
             try:
+                await self._validate(topic, epochs)
                 await read_once(
                     self,
                     self.link,
@@ -31,10 +37,37 @@ class Reader(Actor):
                     committed=committed,
                     max_wait_ms=self.random.choice((0, 20, 200)),
                     max_bytes=self.random.choice((100, 1_000, 1 << 20)),
+                    epochs=epochs,
                 )
             except Gone:
                 await self.pause(40)
             await self.pause(self.options.get("every_ms", 20))
+
+    async def _validate(self, topic: str, epochs: dict[int, EpochEnds]) -> None:
+        """Check that OffsetForLeaderEpoch agrees with the batches of the last Fetch (KIP-320). Raises Gone."""
+        asked = {index: self.random.choice(list(ends.items())) for index, ends in epochs.items() if ends}
+        epochs.clear()
+        if not asked:
+            return
+        partitions = [
+            {"partition": index, "current_leader_epoch": -1, "leader_epoch": epoch}
+            for index, (epoch, _) in asked.items()
+        ]
+        answer = await self.ask(
+            ApiKey.OFFSET_FOR_LEADER_EPOCH,
+            3,
+            replica_id=-1,
+            topics=({"topic": topic, "partitions": partitions},),
+        )
+        for part in answer.topics[0].partitions:
+            epoch, end = asked[part.partition]
+            if part.error_code is OK and not self.link.is_superseded(topic, part.partition):
+                self.world.count("positions validated")
+                if part.end_offset < end or part.leader_epoch > epoch:
+                    self.world.faults_found.append(
+                        f"a reader of {topic}-{part.partition} at offset {end} with leader epoch {epoch} was told "
+                        f"that epoch {part.leader_epoch} ends at {part.end_offset}"
+                    )
 
 
 class OffsetLister(Actor):
@@ -83,8 +116,13 @@ async def read_once(
     committed: bool,
     max_wait_ms: int,
     max_bytes: int = 1 << 20,
+    epochs: dict[int, EpochEnds] | None = None,
 ) -> dict[int, Read]:
-    """Fetch once and advance `positions`. Return a `Read` for each readable partition. Raises Gone."""
+    """Fetch once and advance `positions`. Return a `Read` for each readable partition. Raises Gone.
+
+    Args:
+        epochs: Receives the leader epochs of each partition's batches.
+    """
     begun = len(actor.world.events)
     begun_ms = actor.world.loop.now_ms
     found: dict[int, Read] = {}
@@ -133,4 +171,16 @@ async def read_once(
             link.is_superseded(topic, partition),
         )
         actor.note(found[partition])
+        if epochs is not None:
+            epochs[partition] = _epoch_ends(part.records)
     return found
+
+
+def _epoch_ends(records: bytes | None) -> EpochEnds:
+    ends = {}
+    view = memoryview(records or b"")
+    while view:
+        header = parse_header(view)
+        ends[header.leader_epoch] = header.last_offset + 1
+        view = view[header.size_bytes :]
+    return ends

@@ -140,7 +140,6 @@ def test_stopping_node_counts_as_down_at_once_and_until_it_serves_again(scene):
     cluster.stop(scene.leader)
     cluster.run_until(lambda: not cluster.stopping)
     assert list(view.down_nodes()) == [scene.leader]
-    assert scene.leader in [one.id for one in view.brokers()]
     cluster.start_stopped()
     cluster.run_until(lambda: not view.down_nodes())
     assert len(cluster.members[scene.leader].replica_manager.active()) == 3 + 3  # the topic's and the shards'

@@ -87,6 +87,9 @@ _OF_LEADERS: dict[int, _Names] = {
         "topic_data", "name", "partition_data", "index", "responses", "partition_responses"
     ),
     ApiKey.FETCH: _Names("topics", "topic", "partitions", "partition", "responses", "partitions"),
+    ApiKey.OFFSET_FOR_LEADER_EPOCH: _Names(
+        "topics", "topic", "partitions", "partition", "topics", "partitions"
+    ),
     ApiKey.LIST_OFFSETS: _Names("topics", "name", "partitions", "partition_index", "topics", "partitions"),
     ApiKey.DELETE_RECORDS: _Names("topics", "name", "partitions", "partition_index", "topics", "partitions"),
 }

@@ -182,16 +182,6 @@ _LIST_OFFSETS = tuple(
     for field in ("timestamp", "offset", "leader_epoch")
 )
 
-_GROUPS = (
-    Difference(
-        reason="sealog omits the slash that Java puts before an address.",
-        api="describe_groups",
-        field="members.client_host",
-        kafka="/127.0.0.1",
-        sealog="127.0.0.1",
-    ),
-)
-
 _API_VERSIONS = (
     Difference(
         reason="Kafka APIs that sealog does not implement.",
@@ -214,12 +204,16 @@ _API_VERSIONS = (
         kafka=5,
         sealog=6,
     ),
-    Difference(
-        reason="DescribeLogDirs v5 reports cordoned log directories, which sealog does not have.",
-        api="api_versions",
-        field="api_keys.max_version",
-        kafka=5,
-        sealog=4,
+    *(
+        Difference(
+            reason="The newest versions of ApiVersions, DeleteGroups, DescribeLogDirs and TxnOffsetCommit are not "
+            "served. Clients use the version before.",
+            api="api_versions",
+            field="api_keys.max_version",
+            kafka=version,
+            sealog=version - 1,
+        )
+        for version in (3, 5, 6)
     ),
     *(
         Difference(
@@ -366,20 +360,12 @@ _CONSUMER_GROUPS = (
         kafka=5000,
         sealog=500,
     ),
-    Difference(
-        reason="sealog omits the slash that Java puts before an address.",
-        api="consumer_group_describe",
-        field="members.client_host",
-        kafka="/127.0.0.1",
-        sealog="127.0.0.1",
-    ),
 )
 
 DIFFERENCES: tuple[Difference, ...] = (
     *_PRODUCE,
     *_TRANSACTIONS,
     *_LIST_OFFSETS,
-    *_GROUPS,
     *_CONSUMER_GROUPS,
     *_API_VERSIONS,
     *_METADATA,

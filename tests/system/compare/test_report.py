@@ -4,10 +4,8 @@ from tests.system.compare.compared import Found
 from tests.system.compare.report import Report
 from tests.system.compare.servers import Outcome
 
-ASKED = frozenset({("describe_groups", 0), ("describe_groups", 5), ("heartbeat", 1)})
-ON_PURPOSE = Found(
-    "a-v0", 1, "describe_groups", 5, "groups[g].members[m].client_host", "/127.0.0.1", "127.0.0.1"
-)
+ASKED = frozenset({("produce", 0), ("produce", 5), ("heartbeat", 1)})
+ON_PURPOSE = Found("a-v0", 1, "produce", 5, "responses[t].log_append_time", "<moment>", None)
 UNEXPECTED = Found("b-v0", 2, "heartbeat", 1, "error_code", "none", "unknown_member_id")
 
 
@@ -19,7 +17,7 @@ def test_equal_responses_and_deliberate_differences_pass() -> None:
     report = Report()
     report.outcomes += [Outcome("a-v0", ASKED, [ON_PURPOSE]), Outcome("b-v0", ASKED, [])]
     assert report.is_good
-    assert row(report, "DescribeGroups") == ["DescribeGroups", "0-5", "2", "1", "1", "0"]
+    assert row(report, "Produce") == ["Produce", "0-5", "2", "1", "1", "0"]
     assert row(report, "Heartbeat") == ["Heartbeat", "1-1", "2", "2", "0", "0"]
     assert list(report.lines())[-1] == "2 cases: 1 equal in every field, 1 different on purpose, 0 unexpected"
 

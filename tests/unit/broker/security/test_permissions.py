@@ -176,7 +176,7 @@ def test_a_pattern_subscription_is_not_told_of_hidden_topics(world):
     assert [one.topic_id for one in response.assignment.topic_partitions] == [ids["t-seen"]]
     assert "hidden" not in repr(world.client("alice").call(ApiKey.CONSUMER_GROUP_DESCRIBE, group_ids=["g"]))
     (group,) = world.client().call(ApiKey.CONSUMER_GROUP_DESCRIBE, group_ids=["g"]).groups
-    assert [member.client_host for member in group.members] == [ADDRESS], (
+    assert [member.client_host for member in group.members] == [f"/{ADDRESS}"], (
         "forwarding keeps the client's address"
     )
 

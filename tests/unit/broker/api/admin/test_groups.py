@@ -152,7 +152,7 @@ class TestDescribe:
             "range",
         )
         (shown,) = group.members
-        assert (shown.member_id, shown.client_id, shown.client_host) == (member.member_id, "sim", "sim")
+        assert (shown.member_id, shown.client_id, shown.client_host) == (member.member_id, "sim", "/sim")
         assert (shown.member_metadata, shown.member_assignment) == (member.metadata, b"mine")
 
     @pytest.mark.parametrize("version", [5, 6])
@@ -329,6 +329,17 @@ class TestExpiry:
         assert committed(world.client(), "g") == {}
         world.cut_power()
         assert stored_count(world, keys.GROUPS) == 0
+
+    @pytest.mark.parametrize("days", [1, 9])
+    def test_retention_time_of_the_request_replaces_that_of_the_broker(self, days: int) -> None:
+        world = world_with_topics(**SHORT_WEEK)
+        topics = [{"name": "t", "partitions": [{"partition_index": 0, "committed_offset": 1}]}]
+        world.client().ask(ApiKey.OFFSET_COMMIT, 4, group_id="g", retention_time=days * DAY_MS, topics=topics)
+        world.kill()
+        self.later(world, days - 0.1)
+        assert committed(world.client(), "g") == {("t", 0): 1}
+        self.later(world, 0.3)
+        assert committed(world.client(), "g") == {}
 
     def test_session_that_ends_while_the_shard_takes_no_writes_starts_the_retention_time(self) -> None:
         world = world_with_topics(**SHORT_WEEK)

@@ -1,0 +1,122 @@
+"""Fetch waits, leader epochs and the list of brokers, in the cases where stock clients depend on Kafka's behaviour."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.replicas.raft.peer_directory import ADVERTISE_MS
+from tests.simulation.admin.deployment import Deployment
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_reshapes import Reshaper
+from tests.support.sim.node import batch
+from wire.apis import ApiKey
+from wire.errors import ErrorCode
+
+
+@pytest.mark.parametrize(
+    ("min_bytes", "partition_max_bytes", "max_bytes", "waits"),
+    [
+        (2_500, 2_500, 9_000, False),
+        (9_000, 9_000, 2_500, False),
+        (2_501, 2_500, 9_000, True),
+        (9_000, 9_000, 9_000, True),
+    ],
+)
+def test_fetch_counts_the_available_bytes(brokers, min_bytes, partition_max_bytes, max_bytes, waits):
+    brokers.create("t")
+    for _ in range(4):
+        brokers.produce("t", batch(bytes(1_000)))
+    client = brokers.client(brokers.leaders("t")[0])
+    topics = [{"topic": "t", "partitions": [{"partition": 0, "partition_max_bytes": partition_max_bytes}]}]
+    client.send(ApiKey.FETCH, 11, max_wait=6_000, min_bytes=min_bytes, max_bytes=max_bytes, topics=topics)
+    brokers.advance(100)
+    assert bool(client.answers) is not waits
+
+
+def test_position_with_leader_epoch_0_is_not_truncated(brokers):
+    brokers.create("t")
+    for end in (1, 2):
+        brokers.produce("t", batch(b"v"))
+        topics = [{"topic": "t", "partitions": [{"partition": 0, "leader_epoch": 0}]}]
+        answer = brokers.client(brokers.leaders("t")[0]).ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, 4, topics=topics)
+        assert answer.topics[0].partitions[0].end_offset == end
+        brokers.restart_cleanly()
+
+
+class EpochWatch:
+    """Checks after every event that no node would report a lower leader epoch than before."""
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.epochs = {}
+
+    def run(self, ms):
+        members = self.cluster.members.values()
+        self.cluster.run_until(lambda: self._check() or all(one.has_started for one in members))
+        end_ms = self.cluster.scheduler.monotonic_ms() + ms
+        self.cluster.run_until(lambda: self._check() or self.cluster.scheduler.monotonic_ms() >= end_ms)
+
+    def _check(self):
+        for node, member in self.cluster.members.items():
+            answers = member.node.has_caught_up or member.node.controller is not None
+            for partition in member.topics.get("t").partitions if answers else ():
+                known = member.view.leadership(partition)
+                assert known.epoch >= self.epochs.get((node, partition.index), 0), (node, partition)
+                self.epochs[node, partition.index] = known.epoch
+                if known.leader == node and member.view.has_committed_in_term(partition):
+                    assert known.epoch == partition.log.term
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("reshapes", [False, True])
+def test_leader_epoch_in_metadata_never_goes_back(nodes, reshapes):
+    cluster = SimRanges(1, nodes=nodes)
+    for number in range(0 if reshapes else 8):
+        cluster.create_topic(f"opened-first-{number}", 3, nodes)
+    cluster.create_topic("t", 4, nodes)
+    cluster.whole()
+    watch = EpochWatch(cluster)
+    if reshapes:
+        Reshaper(cluster, "t", 4, 200)
+    for _ in range(2):
+        watch.run(1_000)
+        for node in range(nodes):
+            cluster.cut_power(node)
+        for node in range(nodes):
+            cluster.start(node)
+    assert min(watch.epochs.values()) > (100 if reshapes else 1)
+
+
+def listed_brokers(brokers, node):
+    return [one.node_id for one in brokers.client(node).ask(ApiKey.METADATA, 9, topics=()).brokers]
+
+
+def test_stopped_node_leaves_metadata_at_once_and_a_dead_one_with_its_session():
+    brokers = Deployment(3)
+    cluster = brokers.cluster
+    brokers.create("t", assignment=[[2]])
+    epoch = brokers.metadata("t", 0).partitions[0].leader_epoch
+    cluster.stop(2)
+    cluster.run_until(lambda: not cluster.stopping)
+    brokers.advance(20)
+    assert listed_brokers(brokers, 0) == listed_brokers(brokers, 1) == [0, 1]
+    (partition,) = brokers.metadata("t", 0).partitions
+    assert (partition.leader_id, partition.leader_epoch) == (-1, epoch)
+    cluster.start_stopped()
+    brokers.advance(1_000)
+    assert listed_brokers(brokers, 0) == [0, 1, 2]
+    cluster.cut_power(2)
+    brokers.advance(ADVERTISE_MS + 100)
+    assert listed_brokers(brokers, 0) == [0, 1]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_delete_topic_enable_is_described_and_honoured(nodes):
+    brokers = Deployment(nodes, delete_topic_enable=False)
+    brokers.create("t")
+    client = brokers.client(0)
+    resource = {"resource_type": 4, "resource_name": "0", "configuration_keys": ["delete.topic.enable"]}
+    assert client.ask(ApiKey.DESCRIBE_CONFIGS, 4, resources=[resource]).results[0].configs[0].value == "false"
+    for version, code in ((2, ErrorCode.invalid_request), (5, ErrorCode.topic_deletion_disabled)):
+        assert client.ask(ApiKey.DELETE_TOPICS, version, topic_names=["t"]).responses[0].error_code is code
+    assert brokers.metadata("t").error_code is ErrorCode.none
