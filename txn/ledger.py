@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Any, Final
 
@@ -91,16 +91,6 @@ class Ledger:
 
     def limit(self, resource: Resource) -> int:
         return self._policy.limits.get(resource, UNLIMITED)
-
-    def lower_limit(self, resource: Resource, limit: int) -> None:
-        """Lower a limit to what the machine allows, and the default share in proportion."""
-        policy = self._policy
-        share = max(1, policy.default_shares[resource] * limit // policy.limits[resource])
-        self._policy = replace(
-            policy,
-            limits={**policy.limits, resource: limit},
-            default_shares={**policy.default_shares, resource: share},
-        )
 
     def share(self, resource: Resource, owner: str) -> int:
         """Return the share that applies to `owner` if it is a tenant."""

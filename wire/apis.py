@@ -154,7 +154,7 @@ _SPECS: Final = (
     _spec(ApiKey.DESCRIBE_GROUPS, "DescribeGroups", 0, 6, 5),
     _spec(ApiKey.LIST_GROUPS, "ListGroups", 0, 5, 3),
     # librdkafka needs version 0 advertised. In that version, SASL messages would follow without Kafka's framing.
-    _spec(ApiKey.SASL_HANDSHAKE, "SaslHandshake", 0, 1, _NEVER, min_served=1),
+    _spec(ApiKey.SASL_HANDSHAKE, "SaslHandshake", 0, 1, _NEVER),
     _spec(ApiKey.API_VERSIONS, "ApiVersions", 0, 4, 3),
     _spec(ApiKey.CREATE_TOPICS, "CreateTopics", 2, 7, 5),
     _spec(ApiKey.DELETE_TOPICS, "DeleteTopics", 1, 6, 4),

@@ -346,6 +346,7 @@ class ClusterMembership:
             leaders_digest=self._leaders_digest,
             deletion_lsn=node.topics.deletion_lsn,
             awaits_metadata=node.rebuilds.awaits_metadata,
+            max_replicas=node.replica_manager.max_replicas,
             closed_to_clients=self._is_closed_to_clients,
         )
 

@@ -110,6 +110,7 @@ class ClusterNode:
             fatal=env.fatal,
             refills=self.consensus.refills,
             disk_reserve_bytes=config.disk_reserve_bytes,
+            max_replicas=config.limits.replicas_per_node,
             repairs_damage=env.may_rebuild,
         )
         self.topics.on_changed = self.replica_manager.changes.note

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from broker.app.cluster_node import ClusterNode
-from broker.config.broker_config import BrokerConfig, parse_peers
+from broker.config.broker_config import BrokerConfig, parse_peers, peer_listen_address
 from broker.config.listeners import is_loopback
 from broker.config.sources import ConfigError
 from broker.net.forwarding_client import LeaderRelay
@@ -53,7 +53,10 @@ def _peer_tls(config: BrokerConfig, monotonic_ms: Callable[[], int]) -> PeerTls 
     """Raises ConfigError."""
     files = config.security.peer_tls
     if files is None:
-        if not all(is_loopback(host) for host, _ in parse_peers(config.peers).values()):
+        if not all(
+            is_loopback(host)
+            for host, _ in (peer_listen_address(config), *parse_peers(config.peers).values())
+        ):
             log.warning("traffic between nodes is not encrypted and can be altered; set [security.peer_tls]")
         return None
     if not files.ca_file:
@@ -75,6 +78,7 @@ class PeerNetwork:
 
     def __init__(self, config: BrokerConfig, monotonic_ms: Callable[[], int]) -> None:
         self._peers = parse_peers(config.peers)
+        self._listen = peer_listen_address(config)
         self.transport = Transport(
             config.node_id,
             cluster_secret(config),
@@ -91,7 +95,7 @@ class PeerNetwork:
         """Open the peer listener. `server` gets the requests that other nodes forward. Raises OSError."""
         self._node = node
         self.transport.accept_tunnel = server.accept_tunnel
-        await self.transport.start(self._peers[node.node_id], self._peers)
+        await self.transport.start(self._listen, self._peers)
 
     async def close(self) -> None:
         self.relay.close()

@@ -22,6 +22,8 @@ from broker.app.environment import Environment
 from broker.app.event_loop import LoopScheduler
 from broker.app.heap_freezer import CHECK_INTERVAL_MS, HeapFreezer
 from broker.app.no_peers import NoPeers
+from broker.app.open_files import SEALED_SHARE, fit_limits, raise_open_file_limit
+from broker.app.own_addresses import wait_for_own_addresses
 from broker.app.remote_workers import DEFAULT_DIRECTORY, RemoteWorkers
 from broker.app.security import NodeSecurity
 from broker.app.single_broker import when_serving
@@ -30,10 +32,11 @@ from broker.config.sources import ConfigError
 from broker.http.context import HttpContext
 from broker.http.listener import AdminListener, bind
 from broker.metadata.data_directory import claim
-from broker.net.server import Server, descriptors_for_broker, raise_open_file_limit
+from broker.net.server import Server
 from raftish.core.config import Config
 from storage.io.clock import Periodic
 from storage.io.real_disk import RealDisk, boot_id
+from storage.io.real_file import RWF_NOWAIT
 from wire import native
 
 log = logging.getLogger("sealog")
@@ -46,11 +49,16 @@ def serve(config: BrokerConfig) -> None:
         ConfigError, LockHeld, OSError: The node cannot start.
         Exception: The error that `ClusterNode` raised, or that made it stop.
     """
-    raise_open_file_limit()
+    config = fit_limits(config, raise_open_file_limit())
     keep_freed_memory()
     tune_garbage_collector()
     if warning := native.slowness_warning():
         log.warning(warning)
+    if RWF_NOWAIT is None:
+        log.warning(
+            "this Python has no os.RWF_NOWAIT, so a read that misses the page cache delays all clients"
+        )
+    wait_for_own_addresses(config)
     uvloop.run(_serve(config, bind(config.admin_listen)))
 
 
@@ -107,7 +115,7 @@ class _Process:
         node = self._load(disk, compaction, remote_workers)
         cache = node.replica_manager.cache
         # Sealed segments must not take the descriptors that new files and imports need.
-        cache.max_files = min(cache.max_files, descriptors_for_broker() // 8)
+        cache.max_files = min(cache.max_files, max(4, raise_open_file_limit() // SEALED_SHARE))
         server = Server(node.node)
         security = NodeSecurity(config, node.access, self._scheduler)
         listening = await self._start(node, server, security)

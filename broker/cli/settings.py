@@ -38,6 +38,11 @@ _SHORTHANDS: Final = {
         "ID@HOST:PORT,...",
         "The peer listeners of all cluster nodes, including this one.  [default: none, a single broker]",
     ),
+    "--peer-listen": (
+        "peer_listen",
+        "HOST:PORT",
+        "Address to bind the peer listener to.  [default: this node's address in --peers]",
+    ),
     "--cluster-secret-file": (
         "cluster_secret_file",
         "FILE",

@@ -78,6 +78,9 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Sinks that one node coordinates and that have not expired. A new sink then gets POLICY_VIOLATION."""
     producers_per_topic: Positive = 200_000
     """Producer states per range, one per producer and partition. The longest idle one is evicted."""
+    replicas_per_node: Positive = 50_000
+    """Replicas of ranges on one node, each of which keeps a file open. A node lowers this to what its open-file limit
+    allows. Exceeding it gives POLICY_VIOLATION."""
     ranges_per_topic: Positive = 256
     """Ranges of one topic. Each has its own active file and is flushed separately."""
     compaction_keys: Positive = 1_000_000
@@ -156,6 +159,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """
     peers: list[str] = msgspec.field(default_factory=list)
     """ID@HOST:PORT of the peer listener of every node, including this one. Empty for a single broker."""
+    peer_listen: str | None = None
+    """HOST:PORT to which the peer listener binds, such as 0.0.0.0:9192. Default: this node's address in `peers`."""
     cluster_secret_file: str = ""
     """The file with the secret that all nodes share. If empty, the secret is read from $SEALOG_CLUSTER_SECRET."""
     election_timeout_ms: Positive = 1_000
@@ -326,12 +331,22 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
     with checking("node_id", "peers"):
         if peers and config.node_id not in peers:
             raise ValueError(f"node {config.node_id} is not among the peers {sorted(peers)}")
+    with checking("peer_listen"):
+        if config.peer_listen:
+            split_address(config.peer_listen)
     return config
 
 
 def listeners_of(config: BrokerConfig) -> list[Listener]:
     """All listeners, the default one first. Raises ValueError unless `config` was validated."""
     return resolve_listeners(config.listen, config.advertised_listener, config.security, config.listeners)
+
+
+def peer_listen_address(config: BrokerConfig) -> tuple[str, int]:
+    """The address to which a node with peers binds its peer listener. `config` must have been validated."""
+    return (
+        split_address(config.peer_listen) if config.peer_listen else parse_peers(config.peers)[config.node_id]
+    )
 
 
 def parse_peers(peers: Iterable[str]) -> dict[int, tuple[str, int]]:

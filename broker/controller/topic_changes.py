@@ -7,7 +7,7 @@ ranges have leaders, or after `LEADERS_MS`, because clients ask for the leaders 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final
@@ -123,6 +123,20 @@ class ControllerTopics:
             )
         self._charges.ledger.check(Resource.PARTITIONS, owner, added, ErrorCode.invalid_partitions)
 
+    def check_room_for_replicas(self, nodes: Iterable[int]) -> None:
+        """Raise KafkaError(POLICY_VIOLATION) unless each node has room for one more replica per occurrence."""
+        self._forget_committed()
+        held = self._view.summaries.usage().held + self._uncommitted_usage.held
+        reported = self._view.members.directory.max_replicas
+        for node, added in Counter(nodes).items():
+            limit = reported.get(node) or self._topics.config.limits.replicas_per_node
+            if held[node] + added > limit:
+                raise KafkaError(
+                    ErrorCode.policy_violation,
+                    f"node {node} has room for {limit} replicas and holds {held[node]}: raise its open-file limit "
+                    "(ulimit -n) or limits.replicas_per_node, or delete topics",
+                )
+
     def create(
         self,
         name: str,
@@ -192,6 +206,7 @@ class ControllerTopics:
             if assignment
             else self._place(first, count, factor, max_ranges)
         )
+        self.check_room_for_replicas(node for _, replicas in placed for node in replicas)
         now_ms = self._scheduler.now_ms()
         for (begin, end), replicas in placed:
             group = self.new_group()

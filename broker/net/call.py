@@ -60,6 +60,15 @@ PRUNE_CALLS: Final = 16
 _NESTING: Final = frozenset({dict, list, GeneratorType})
 
 
+class History(Struct, eq=False):
+    """What a connection's earlier requests tell about the state of its client."""
+
+    fetch_offsets: dict[Hashable, int] = {}
+    """By partition, the offsets of the last Fetch, where it named the current leader epoch."""
+    misdirected_list_offsets: int = 0
+    """How many ListOffsets requests in a row asked only for partitions that other nodes lead."""
+
+
 class Call(Struct, eq=False):
     """A request that must get exactly one of `answer`, `answer_raw` and `answer_nothing`."""
 
@@ -86,6 +95,7 @@ class Call(Struct, eq=False):
     """The connection's SASL state; None if its listener does not use SASL."""
     tenant: Tenant | None = None
     """None if the caller is exempt from shares."""
+    history: History = field(default_factory=History)
     started_s: float = field(default_factory=stopwatch)
     visibility: Visibility = UNRESTRICTED
     """Which names the caller may see. For handlers that report on the whole node or cluster."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
-import resource
 import socket
 import ssl
 import sys
@@ -30,7 +28,6 @@ from broker.net.workers import Workers
 from broker.security.caller import ANONYMOUS, Caller, normalize_host
 from broker.security.shares import NOT_LOGGED_IN
 from storage.io.clock import Timer
-from txn.ledger import Resource
 from wire.framing import total_bytes
 from wire.records.cost import BUDGET_US
 
@@ -53,29 +50,6 @@ HANDSHAKE_COST_US = 1_000
 READ_BYTES_PER_US = 256
 SMALL_READ_BYTES = 1 << 10
 """A tenant's larger reads are decrypted and parsed only within its budget."""
-KEPT_DESCRIPTORS = 32
-
-
-def raise_open_file_limit() -> int:
-    """Raise the open-file limit as far as possible and return it. Each range and connection needs a descriptor."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft != hard:
-        with contextlib.suppress(ValueError, OSError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-            soft = hard
-    return soft
-
-
-def descriptors_for_broker() -> int:
-    """Return how many file descriptors are reserved for the broker itself: a quarter of the open-file limit."""
-    soft = raise_open_file_limit()
-    return 1 << 30 if soft == resource.RLIM_INFINITY else max(KEPT_DESCRIPTORS, soft // 4)
-
-
-def descriptors_for_clients() -> int:
-    """Return how many connections the open-file limit allows."""
-    soft = raise_open_file_limit()
-    return 1 << 30 if soft == resource.RLIM_INFINITY else max(1, soft - descriptors_for_broker())
 
 
 def discard(descriptor: int, size: int) -> int:
@@ -343,14 +317,6 @@ class Server:
         self.faults = 0
         self.request_stats: defaultdict[int, ApiStats] = defaultdict(ApiStats)
         ledger = node.access.ledger
-        self._most = descriptors_for_clients()
-        if self._most < node.config.limits.connections:
-            log.warning(
-                "the open-file limit leaves room for %d connections, but limits.connections is %d; raise ulimit -n",
-                self._most,
-                node.config.limits.connections,
-            )
-            ledger.lower_limit(Resource.CONNECTIONS, self._most)
         self._timeouts: Timer | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self.large_requests = LargeRequests(self._soon, node.scheduler.call_later, ledger)

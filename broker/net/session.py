@@ -22,7 +22,7 @@ from typing_extensions import Buffer
 
 from broker.monitoring.requests import ApiStats
 from broker.net import forwarded
-from broker.net.call import ENTITY_BYTES, Call, Steps
+from broker.net.call import ENTITY_BYTES, Call, History, Steps
 from broker.net.gate import Gate, RequestTarget
 from broker.net.pacing import Offload, Pacer, Step
 from broker.net.read_ahead import ReadAhead
@@ -33,10 +33,11 @@ from broker.security.login import MAX_REQUEST_BYTES, Login
 from storage.io.histogram import stopwatch
 from wire import codec
 from wire.apis import APIS, MAX_ITEMS, ApiKey
+from wire.codec.building import build_request
 from wire.codec.guard import TooManyItemsError
 from wire.connection import Connection, ProtocolError, Request
 from wire.errors import MalformedRequest
-from wire.framing import FrameError, anonymous_memory
+from wire.framing import FrameError, FrameReader, anonymous_memory
 from wire.records.cost import BUDGET_US
 
 log = logging.getLogger("sealog")
@@ -125,6 +126,7 @@ class Session:
         self._unfinished_api = -1
         self._on_idle: Step | None = None
         self._first_sequences: dict[Hashable, int] = {}
+        self._history = History()
         self._reading = True
         self._calls: dict[Call, Request] = {}
         self.closed = False
@@ -197,7 +199,21 @@ class Session:
 
     def received(self, data: bytes) -> None:
         """Process bytes from the socket. The buffer must not be modified afterwards."""
-        self._take(self._connection.receive, data)
+        if self._login is not None and self._login.bare_messages is not None:
+            self._take(partial(self._receive_sasl, self._login.bare_messages), data)
+        else:
+            self._take(self._connection.receive, data)
+
+    def _receive_sasl(self, reader: FrameReader, data: bytes) -> list[Request]:
+        """Turn the bare messages that follow SaslHandshake v0 into requests, so that the same limits apply to them."""
+        key = ApiKey.SASL_AUTHENTICATE
+        messages = reader.feed(data)
+        if len(messages) > 1:
+            raise ProtocolError("a SASL message before the response to the previous one")
+        if not messages:
+            return []
+        request = build_request(key, 0, None, auth_bytes=bytes(messages[0]))
+        return self._connection.receive(codec.encode_request(key, 0, 0, "", request))
 
     @property
     def unwanted_bytes(self) -> int:
@@ -320,6 +336,7 @@ class Session:
             self._request_stats[key],
             self._login,
             self.tenant,
+            self._history,
         )
         self._calls[call] = request
         if key not in LONG_POLLS:

@@ -45,6 +45,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """The sender has lost its data, and takes every range that it learns of for one that it may have had."""
     closed_to_clients: bool = False
     """The sender is stopping and has transferred what leaderships it could. Metadata must no longer list it."""
+    max_replicas: int | None = None
+    """The sender's `limits.replicas_per_node`, which depends on its open-file limit."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

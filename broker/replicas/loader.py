@@ -81,6 +81,7 @@ class ReplicaOwner(Protocol):
     cache: SegmentCache
     disk_guard: DiskGuard
     repairs_damage: bool
+    max_replicas: int
     find_gap: Callable[[RangeRecord, RangeReplica], str | None]
 
     def record(self, group: int) -> RangeRecord | None: ...
@@ -151,6 +152,17 @@ class ReplicaLoader:
     def _is_recorded(self, hosted: HostedReplica) -> bool:
         return self._owner.record(hosted.number) is not None
 
+    def _is_over_limit(self, hosted: HostedReplica) -> bool:
+        """Return whether the replica must stay closed, so that those before it have the descriptors that they need."""
+        others, limit = self._owner.hosted, self._owner.max_replicas
+        if (
+            len(others) <= limit
+            or hosted.record.holds_shards
+            or any(one in others for one in hosted.record.parents)
+        ):
+            return False
+        return [one for one in others.values() if not one.record.holds_shards].index(hosted) >= limit
+
     def open(self, hosted: HostedReplica) -> None:
         """Start opening or creating a replica whose slot in the hard state table is durable.
 
@@ -160,6 +172,10 @@ class ReplicaLoader:
         """
         group, record = hosted.number, hosted.record
         folder = directory(group)
+        if self._is_over_limit(hosted):
+            reason = f"this node has room for {self._owner.max_replicas} replicas; raise ulimit -n or delete topics"
+            self._on_created(hosted, None, OSError(errno.EMFILE, reason))
+            return
         if record.parents:
             self._open_child(hosted)
             return
@@ -248,7 +264,7 @@ class ReplicaLoader:
             self._on_damage(hosted, damage)
         except OSError as error:
             # The node must start without this replica, so that an operator can delete topics.
-            if error.errno not in NO_SPACE:
+            if error.errno not in (*NO_SPACE, errno.EMFILE):
                 raise
             self._on_created(hosted, None, error)
         else:

@@ -69,11 +69,13 @@ class ReplicaManager:
         fatal: Callable[[Exception], None],
         refills: Refills,
         disk_reserve_bytes: int,
+        max_replicas: int,
         repairs_damage: bool,
     ) -> None:
         self.disk_guard = DiskGuard(disk, scheduler, disk_reserve_bytes)
         self.disk_guard.while_full = events.while_disk_is_full
         self.repairs_damage = repairs_damage
+        self.max_replicas = max_replicas
         self.hosted = hosted
         self.replica_of = hosted.replica_of
         self.handed_over: set[int] = set()

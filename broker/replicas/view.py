@@ -270,7 +270,10 @@ class RangesView:
         replica = hosted.replica if hosted is not None else None
         if replica is not None:
             return not replica.last_index
-        return max(self.of_group(group).epoch, self._replica_manager.stored_term(group)) <= self._topics.ranges[group].base_term
+        return (
+            max(self.of_group(group).epoch, self._replica_manager.stored_term(group))
+            <= self._topics.ranges[group].base_term
+        )
 
     def of_group(self, group: int) -> Leadership:
         """Return a range's leadership, from the local replica or from other nodes' reports, whichever is newer."""

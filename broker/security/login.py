@@ -22,6 +22,7 @@ from broker.security.mechanisms import (
 )
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
+from wire.framing import FrameReader
 from wire.scram import ScramMechanism
 
 MAX_REQUEST_BYTES: Final = 64 << 10
@@ -60,6 +61,8 @@ class Login:
         close: Callable[[str], None],
     ) -> None:
         self.mechanisms = mechanisms
+        self.bare_messages: FrameReader | None = None
+        """Set during a login after SaslHandshake v0, whose messages have a length but no Kafka header."""
         self._authenticator = authenticator
         self._scheduler = authenticator.scheduler
         self._origin = origin
@@ -87,8 +90,8 @@ class Login:
             return None if api_key in _SASL_APIS else "the SASL session has expired"
         return None
 
-    def handshake(self, mechanism: str) -> None:
-        """Begin a login.
+    def handshake(self, mechanism: str, version: int) -> None:
+        """Begin a login. `version` is that of the SaslHandshake request.
 
         Raises:
             KafkaError: UNSUPPORTED_SASL_MECHANISM or ILLEGAL_SASL_STATE. The connection will be closed.
@@ -102,6 +105,7 @@ class Login:
             raise self._fail(ErrorCode.unsupported_sasl_mechanism, "unsupported SASL mechanism")
         self._mechanism = mechanism
         self._in_progress = True
+        self.bare_messages = FrameReader(MAX_REQUEST_BYTES) if version == 0 else None
 
     def authenticate(self, message: bytes, done: Callable[[SaslReply | KafkaError], None]) -> None:
         """Process one SASL message. The caller must not pass another before `done` is called."""
@@ -140,7 +144,7 @@ class Login:
         reply: bytes,
         done: Callable[[SaslReply | KafkaError], None],
     ) -> None:
-        self._in_progress, self._scram = False, None
+        self._in_progress, self._scram, self.bare_messages = False, None, None
         if self._has_failed:
             return  # The connection is closed, or about to be.
         access = self._authenticator.access

@@ -82,7 +82,11 @@ class KernelFlush:
         if self._call(self._setup, in_flight, ctypes.addressof(context), 0, 0, 0) < 0:
             raise Unsupported(ctypes.get_errno(), f"io_setup: {os.strerror(ctypes.get_errno())}")
         self._context = context.value
-        self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        try:
+            self._eventfd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        except (AttributeError, OSError) as error:
+            self._call(self._destroy, self._context, 0, 0, 0, 0)
+            raise Unsupported(errno.ENOSYS, f"eventfd: {error}") from error
         self._in_flight = in_flight
         self._iocbs = (_Iocb * in_flight)()
         size, first = ctypes.sizeof(_Iocb), ctypes.addressof(self._iocbs)
@@ -97,6 +101,11 @@ class KernelFlush:
         self._free = list(range(in_flight))
         self._ended: dict[int, Ended] = {}
         """The callbacks of the flushes in flight, by slot, oldest first."""
+        try:
+            self.collect()  # A sandbox may allow io_submit but not io_getevents, and then no flush would end.
+        except OSError as error:
+            self.close()
+            raise Unsupported(error.errno, error.strerror) from error
 
     def fileno(self) -> int:
         return self._eventfd

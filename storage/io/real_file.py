@@ -28,6 +28,10 @@ IOV_MAX = 1024
 LARGE_FILE_BYTES = 8 << 20
 """The blocks of a removed file of this size are freed in a thread."""
 _LOAD_STEP_BYTES = 1 << 20
+RWF_NOWAIT: int | None = getattr(os, "RWF_NOWAIT", None)
+"""None in a Python that was built against an old C library, such as conda-forge's."""
+_UNSUPPORTED = (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS, errno.EPERM)
+"""How a file system, an old kernel or a sandbox refuses an optional system call."""
 
 _unfilled_bytearray = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_char_p, ctypes.c_ssize_t)(
     ("PyByteArray_FromStringAndSize", ctypes.pythonapi)
@@ -91,21 +95,23 @@ class RealFile:
                 if len(queued) < size_bytes
                 else queued
             )
+        if RWF_NOWAIT is None:
+            return self.pread(size_bytes, position)
         data: bytearray = (
             bytearray(size_bytes)
             if size_bytes < _UNFILLED_FROM_BYTES
             else _unfilled_bytearray(None, size_bytes)
         )
         try:
-            got = count = os.preadv(self._fd, (data,), position, os.RWF_NOWAIT)
+            got = count = os.preadv(self._fd, (data,), position, RWF_NOWAIT)
             while count and got < size_bytes:
-                count = os.preadv(self._fd, (memoryview(data)[got:],), position + got, os.RWF_NOWAIT)
+                count = os.preadv(self._fd, (memoryview(data)[got:],), position + got, RWF_NOWAIT)
                 got += count
         except BlockingIOError:
             error, self._load_error = self._load_error, None
             raise error or ColdRead(self, [(position, size_bytes)]) from None
         except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS):
+            if error.errno not in _UNSUPPORTED:
                 raise
             # The file system, for example tmpfs, does not have RWF_NOWAIT.
             return self.pread(size_bytes, position)
@@ -135,7 +141,7 @@ class RealFile:
             self._reads.submit(load, loaded)
 
     def will_read(self, size_bytes: int, position: int) -> None:
-        os.posix_fadvise(self._fd, position, size_bytes, os.POSIX_FADV_WILLNEED)
+        _optional_call("posix_fadvise", self._fd, position, size_bytes, os.POSIX_FADV_WILLNEED)
 
     def append(self, buffers: Sequence[Buffer], position: int) -> int:
         if self._write_behind is not None:
@@ -193,14 +199,9 @@ class RealFile:
         return os.fstat(self._fd).st_size
 
     def allocate(self, position: int, size_bytes: int) -> None:
-        try:
-            os.posix_fallocate(self._fd, position, size_bytes)
-        except OSError as error:
-            if error.errno not in (errno.EOPNOTSUPP, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS):
-                raise
-            # This file system cannot preallocate. A sparse region also reads as zeros.
-            if self.size() < position + size_bytes:
-                os.ftruncate(self._fd, position + size_bytes)
+        is_allocated = _optional_call("posix_fallocate", self._fd, position, size_bytes)
+        if not is_allocated and self.size() < position + size_bytes:
+            os.ftruncate(self._fd, position + size_bytes)  # A sparse region also reads as zeros.
 
     def truncate(self, size_bytes: int) -> None:
         self.drain()
@@ -237,6 +238,20 @@ class RealFile:
             self._pins -= 1
             if self._closed and not self._pins:
                 os.close(self._fd)
+
+
+def _optional_call(name: str, *arguments: int) -> bool:
+    """Call a function of `os`. Returns False if Python, the kernel or the file system lacks it. Raises OSError."""
+    function = getattr(os, name, None)
+    if function is None:
+        return False
+    try:
+        function(*arguments)
+    except OSError as error:
+        if error.errno not in _UNSUPPORTED:
+            raise
+        return False
+    return True
 
 
 def close_descriptor(fd: int, threads: Threads) -> None:

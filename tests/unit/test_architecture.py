@@ -33,6 +33,7 @@ EDGE = {
     "broker/cli/main.py",
     "broker/cli/settings.py",
     "broker/cli/cluster_progress.py",
+    "broker/app/own_addresses.py",
     "broker/app/peer_network.py",
     "broker/net/forwarding_client.py",
     "broker/cli/connect.py",

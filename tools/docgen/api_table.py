@@ -36,7 +36,7 @@ NOTES = {
     "ConsumerGroupHeartbeat": "KIP-848. Version 1 adds topic patterns.",
     "ConsumerGroupDescribe": "KIP-848 groups only.",
     "DescribeTopicPartitions": "At most 2,000 partitions per response.",
-    "SaslHandshake": "Version 0 is advertised because librdkafka looks for it.",
+    "SaslHandshake": "After version 0, the SASL messages follow without a Kafka header.",
     "AlterClientQuotas": "Byte rates and request percentage, for users and client ids.",
     "SealogLayout": "sealog only: describe, split, merge and seal [ranges](../concepts/ranges-and-segments.md).",
     "SealogInspect": "sealog only: a node's health and transactions, for the [console](../operations/console.md).",

@@ -79,6 +79,7 @@ class PartitionReader:
     ) -> None:
         self._node = node
         self._call = call
+        call.history.fetch_offsets = {}
         self._session = session
         self._view = node.cluster
         self.is_read_committed = request.isolation_level == _READ_COMMITTED
@@ -110,7 +111,10 @@ class PartitionReader:
                 if self._view.is_held_for_split_or_merge(partition):
                     self.is_unsure = True  # This node may be about to lead the partition's new range.
                 raise KafkaError(ErrorCode.not_leader_or_follower)
-            check_leader_epoch(partition, getattr(one, "current_leader_epoch", -1))
+            epoch = getattr(one, "current_leader_epoch", -1)
+            if epoch != -1:
+                check_leader_epoch(partition, epoch)
+                self._call.history.fetch_offsets[partition] = one.fetch_offset
             if leads and not self._view.has_committed_in_term(partition):
                 # The high watermark may still be below acknowledged writes, so a consumer could stop too early.
                 self.is_unsure = True

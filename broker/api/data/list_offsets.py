@@ -15,6 +15,7 @@ from broker.api.data.acknowledged_writes import catch_up
 from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch_partition import check_leader_epoch
 from broker.api.data.remote_search import search_remote_log
+from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps, stepwise
 from storage.io.disk import MAX_LOADS, ColdRead
 from storage.tiered.reader import RemoteLog
@@ -34,6 +35,9 @@ OFFSET_NOT_AVAILABLE_VERSION = 5
 _NOT_FOUND = TimedOffset(-1, -1)
 _READ_COST_US = 1_000
 """Reading one run or stretch of batches from a segment."""
+MAX_MISDIRECTED = 100
+"""After NOT_LEADER_OR_FOLLOWER, kafka-python 3.0 repeats its request to the same node without a pause until it times
+out. Only a lost connection makes it refresh its metadata, so the connection is closed after this many in a row."""
 
 
 @stepwise
@@ -46,6 +50,7 @@ def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[
         yield 1
     current = yield from _await_current(node, by_topic, committed=committed)
     topics = []
+    is_misdirected = bool(by_topic)
     for name, entries in by_topic.items():
         times = Counter(wanted.partition_index for wanted in entries)
         partitions = []
@@ -59,9 +64,21 @@ def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[
             except KafkaError as refused:
                 fields = {"error_code": refused.code}
             partitions.append({"partition_index": index, **fields})
+            is_refused = fields["error_code"] is ErrorCode.not_leader_or_follower
+            is_misdirected = is_misdirected and is_refused and _has_other_leader(node, name, index)
             yield 5
         topics.append({"name": name, "partitions": partitions})
-    call.answer(topics=topics)
+    history = call.history
+    history.misdirected_list_offsets = history.misdirected_list_offsets + 1 if is_misdirected else 0
+    if history.misdirected_list_offsets > MAX_MISDIRECTED:
+        call.disconnect("the client keeps asking for the offsets of partitions that other nodes lead")
+    else:
+        call.answer(topics=topics)
+
+
+def _has_other_leader(node: NodeContext, name: str, index: int) -> bool:
+    partition = node.topics.partition(node.topics.get(name), index)
+    return node.cluster.leadership(partition).leader not in (NO_NODE, node.cluster.node_id)
 
 
 def _await_current(

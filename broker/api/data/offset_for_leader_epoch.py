@@ -30,6 +30,14 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
                 raise KafkaError(ErrorCode.not_leader_or_follower)
             check_leader_epoch(partition, wanted.current_leader_epoch)
             epoch, end_offset = end_of_epoch(partition, wanted.leader_epoch)
+            if (
+                wanted.leader_epoch
+                and epoch < partition.log.term
+                and _has_fetched_on(call, partition, epoch, end_offset)
+            ):
+                # Its Fetch may still be waiting, so no offset is sure to cover the new position. The client retries.
+                epoch = end_offset = _UNDEFINED
+                code = ErrorCode.offset_not_available
         except KafkaError as refused:
             code = refused.code
         return {
@@ -45,6 +53,16 @@ def handle(node: NodeContext, call: Call, request: OffsetForLeaderEpochRequest) 
             for topic in request.topics
         )
     )
+
+
+def _has_fetched_on(call: Call, partition: Partition, epoch: int, end_offset: int) -> bool:
+    """Return whether the client has already fetched from the position that it validates, and that position is valid.
+
+    librdkafka can send such a Fetch just before this request. It then compares the end of the old epoch with its new
+    position, concludes that the log was truncated, and rewinds or fails. True at most once per Fetch.
+    """
+    offset = call.history.fetch_offsets.pop(partition, 0)
+    return 0 < offset <= end_offset and (offset == end_offset or partition.epoch_at(offset - 1) == epoch)
 
 
 def end_of_epoch(partition: Partition, epoch: int) -> tuple[int, int]:

@@ -15,7 +15,7 @@ def handshake(node: NodeContext, call: Call, request: SaslHandshakeRequest) -> N
         return
     code = ErrorCode.none
     try:
-        call.login.handshake(request.mechanism)
+        call.login.handshake(request.mechanism, call.version)
     except KafkaError as refused:
         code = refused.code
     call.answer(error_code=code, mechanisms=call.login.mechanisms)
@@ -32,6 +32,13 @@ def authenticate(node: NodeContext, call: Call, request: SaslAuthenticateRequest
         else:
             call.answer(auth_bytes=reply.message, session_lifetime=reply.session_lifetime_ms)
 
+    def answer_bare(reply: SaslReply | KafkaError) -> None:
+        if isinstance(reply, KafkaError):
+            call.answer_nothing()  # A bare message cannot carry an error. The login closes the connection.
+        else:
+            call.answer_raw([len(reply.message).to_bytes(4, "big") + reply.message])
+
+    respond = answer if call.login.bare_messages is None else answer_bare
     # The connection's next request must not be looked at before the outcome is known.
     call.hold()
-    call.login.authenticate(request.auth_bytes, lambda reply: call.release(lambda: answer(reply)))
+    call.login.authenticate(request.auth_bytes, lambda reply: call.release(lambda: respond(reply)))

@@ -81,6 +81,8 @@ class PeerDirectory:
         """Nodes that sent `NodeStopping` and have not served since. They count as down despite recent heartbeats."""
         self.closed_to_clients: set[int] = set()
         """Nodes whose last heartbeat had `closed_to_clients`."""
+        self.max_replicas: dict[int, int | None] = {}
+        """By node, from its last heartbeat."""
         self.disk_full: set[int] = set()
         """Nodes whose last heartbeat said that their disk is full."""
         self.awaiting_metadata: set[int] = set()
@@ -162,6 +164,7 @@ class PeerDirectory:
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms())
         self._leaders_digests[node] = heartbeat.leaders_digest
+        self.max_replicas[node] = heartbeat.max_replicas
         self._empty.pop(node, None)
         # The indexes of a fenced node belong to another history.
         if heartbeat.deletion_lsn > self.deletion_lsn and node in (self._members() or ()):

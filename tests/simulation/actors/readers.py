@@ -46,7 +46,6 @@ class Reader(Actor):
     async def _validate(self, topic: str, epochs: dict[int, EpochEnds]) -> None:
         """Check that OffsetForLeaderEpoch agrees with the batches of the last Fetch (KIP-320). Raises Gone."""
         asked = {index: self.random.choice(list(ends.items())) for index, ends in epochs.items() if ends}
-        epochs.clear()
         if not asked:
             return
         partitions = [
@@ -59,6 +58,7 @@ class Reader(Actor):
             replica_id=-1,
             topics=({"topic": topic, "partitions": partitions},),
         )
+        epochs.clear()
         for part in answer.topics[0].partitions:
             epoch, end = asked[part.partition]
             if part.error_code is OK and not self.link.is_superseded(topic, part.partition):

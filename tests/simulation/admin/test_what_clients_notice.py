@@ -43,6 +43,32 @@ def test_position_with_leader_epoch_0_is_not_truncated(brokers):
         brokers.restart_cleanly()
 
 
+def test_fetch_that_overtakes_the_validation_of_its_position_is_not_reported_as_truncated(brokers):
+    brokers.create("t")
+    brokers.produce("t", batch(b"old"))
+    old = brokers.metadata("t").partitions[0].leader_epoch
+    brokers.restart_cleanly()
+    brokers.produce("t", batch(b"new"))
+    (current,) = brokers.metadata("t").partitions
+    client = brokers.client(current.leader_id)
+
+    def topics(**fields):
+        return [
+            {
+                "topic": "t",
+                "partitions": [{"partition": 0, "current_leader_epoch": current.leader_epoch, **fields}],
+            }
+        ]
+
+    def validate():
+        answer = client.ask(ApiKey.OFFSET_FOR_LEADER_EPOCH, 2, topics=topics(leader_epoch=old))
+        return answer.topics[0].partitions[0]
+
+    client.send(ApiKey.FETCH, 11, topics=topics(fetch_offset=1, partition_max_bytes=1_000))
+    assert validate().error_code is ErrorCode.offset_not_available
+    assert validate().end_offset == 1
+
+
 class EpochWatch:
     """Checks after every event that no node would report a lower leader epoch than before."""
 

@@ -292,6 +292,31 @@ def test_no_file_descriptors_left(tmp_path: Path) -> None:
         writing.check()
 
 
+def test_topics_beyond_the_open_file_limit_are_refused_and_the_others_served(tmp_path: Path) -> None:
+    broker = FewDescriptors(tmp_path / "data")
+    broker.descriptors = 256
+    topics = [{"name": f"t{number}", "num_partitions": 1, "replication_factor": 1} for number in range(300)]
+
+    def writable(names: list[str]) -> int:
+        with RawKafka(broker.address) as raw:
+            return sum(raw.produce(name, {0: batch([b"v"])})[0].error_code is OK for name in names)
+
+    with broker:
+        with RawKafka(broker.address) as raw:
+            results = raw.call("create_topics", 5, topics=topics, timeout=30_000).topics
+        created = [one.name for one in results if one.error_code is OK]
+        assert all("ulimit -n" in one.error_message for one in results if one.error_code is not OK)
+        assert 64 < writable(created) == len(created) < 256
+        broker.restart()
+        assert writable(created) == len(created)
+        broker.descriptors = 80
+        broker.restart()
+        assert 10 < writable(created) < len(created)
+        broker.descriptors = 256
+        broker.restart()
+        assert writable(created) == len(created)
+
+
 def writing_check_over(raw: RawKafka, writing: Writing) -> None:
     """Check the log over an existing connection, because no new one can be opened."""
     answer = raw.fetch(writing.topic, 0, 0)

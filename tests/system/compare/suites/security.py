@@ -7,7 +7,7 @@ from tests.system.compare.side import Side
 
 @case(served("sasl_authenticate"))
 def sasl_without_a_sasl_listener(side: Side, version: int) -> None:
-    side.call("sasl_handshake", 1, mechanism="PLAIN")
+    side.call("sasl_handshake", min(version, 1), mechanism="PLAIN")
     side.call("sasl_authenticate", version, auth_bytes=b"\0alice\0password")
 
 

@@ -52,6 +52,36 @@ def is_served(client):
     return not client.closed
 
 
+@pytest.mark.parametrize("mechanism", MECHANISMS)
+@pytest.mark.parametrize("password", ["right", "wrong"])
+def test_handshake_v0_is_followed_by_bare_messages(world, monkeypatch, mechanism, password):
+    world.change(ApiKey.ALTER_USER_SCRAM_CREDENTIALS, upsertions=upsertions("old", "right"))
+    client, written = world.sasl_client(), []
+    assert not client.ask(ApiKey.SASL_HANDSHAKE, 0, mechanism=mechanism).error_code
+
+    def exchange(message):
+        written.clear()
+        for part in (len(message).to_bytes(4, "big"), message):
+            client.session.received(part)
+        world.scheduler.run_until(lambda: bool(written) or client.closed)
+        if client.closed:
+            raise AuthenticationError("closed")
+        reply = b"".join(written)
+        assert int.from_bytes(reply[:4], "big") == len(reply) - 4
+        return reply[4:]
+
+    security = ClientSecurity(protocol="SASL_SSL", mechanism=mechanism, username="old", password=password)
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "write", written.extend)
+        if password == "wrong":
+            with pytest.raises(AuthenticationError, match="closed"):
+                sasl.authenticate(security, exchange)
+            return
+        sasl.authenticate(security, exchange)
+    assert client.session.caller.principal == "User:old"
+    assert client.ask(ApiKey.METADATA, 1, topics=None).brokers
+
+
 def test_scram_matches_the_example_of_rfc_7677():
     salt = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
     credential = Credential.from_password(ScramMechanism.SHA_256, "pencil", salt)
