@@ -1,19 +1,19 @@
-"""Consumer groups: list with lag, describe, move committed offsets, delete."""
+"""Consumer groups: list with lag, describe, delete."""
 
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from typing import Any
 
 from msgspec import Struct
 
 from broker.admin.offsets import list_offsets
 from broker.admin.survey import ask_coordinators
+from broker.admin.transactions import find_stuck
 from broker.groups.consumer.embedded import MalformedProtocol, read_assignment
 from wire.apis import ApiKey
-from wire.client.metadata import TopicPartition
+from wire.client.metadata import EARLIEST, TopicPartition
 from wire.client.routing import Client, check
 from wire.errors import ErrorCode, KafkaError
 
@@ -21,7 +21,7 @@ from wire.errors import ErrorCode, KafkaError
 class GroupSummary(Struct, frozen=True, kw_only=True):
     """One consumer group in a listing.
 
-    `lag` sums the partitions whose leaders answered. `type` is "classic" or "consumer" (KIP-848).
+    `type` is "classic" or "consumer" (KIP-848).
     """
 
     name: str
@@ -30,6 +30,8 @@ class GroupSummary(Struct, frozen=True, kw_only=True):
     members: int
     topics: list[str]
     lag: int
+    lag_is_complete: bool
+    """If False, `lag` is a lower bound: a leader did not answer, or it is not known which topics the group reads."""
 
 
 class Member(Struct, frozen=True, kw_only=True):
@@ -50,9 +52,11 @@ class PartitionLag(Struct, frozen=True, kw_only=True):
     last_stable_offset: int | None
     high_watermark: int | None
     lag: int | None
-    """High watermark minus committed offset, as in `kafka-consumer-groups.sh`."""
+    """High watermark minus committed offset, or minus the log start offset if nothing is committed."""
     blocked: bool
     """The group has read up to the last stable offset, and an open transaction holds back the rest."""
+    stuck: bool
+    """It is blocked, and that transaction is not known to be younger than `transaction_stuck_ms`."""
     client_id: str | None
 
 
@@ -125,16 +129,26 @@ async def _describe(
             groups[one.group_id] = _Group(one.group_id, one.group_state, "classic", members, {})
     if not groups:
         return []
-    wanted = [{"group_id": name, "topics": None} for name in groups]
+    for name, offsets in (await fetch_offsets(client, coordinator, groups)).items():
+        groups[name].offsets = offsets
+    return list(groups.values())
+
+
+async def fetch_offsets(
+    client: Client, coordinator: str, names: Collection[str]
+) -> dict[str, dict[TopicPartition, int]]:
+    """Ask a coordinator for its groups' committed offsets in the topics that the caller may describe (OffsetFetch)."""
+    found = {}
+    wanted = [{"group_id": name, "topics": None} for name in names]
     for one in (await client.request(coordinator, ApiKey.OFFSET_FETCH, groups=wanted)).groups:
-        check(one.error_code)
-        groups[one.group_id].offsets = {
+        check(one.error_code, f"cannot read the offsets of group {one.group_id!r}")
+        found[one.group_id] = {
             TopicPartition(topic.name, partition.partition_index): partition.committed_offset
             for topic in one.topics
             for partition in topic.partitions
             if partition.committed_offset >= 0
         }
-    return list(groups.values())
+    return found
 
 
 def _member(member: Any, partitions: list[TopicPartition]) -> Member:
@@ -164,21 +178,39 @@ def _assigned_classic(protocol_type: str, member: Any) -> list[TopicPartition]:
     return [TopicPartition(topic, index) for topic, indexes in by_topic.items() for index in indexes]
 
 
+def lag_between(position: int | None, high_watermark: int | None) -> int | None:
+    """The lag of one partition, or None if it is unknown."""
+    return None if position is None or high_watermark is None else max(high_watermark - position, 0)
+
+
 async def _with_lag(client: Client, groups: Collection[_Group]) -> list[GroupDetail]:
     owners = {
         group.name: {at: member.client_id for member in group.members for at in member.partitions}
         for group in groups
     }
-    everything = {at for group in groups for at in (*group.offsets, *owners[group.name])}
-    metadata = await client.metadata({topic for topic, _ in everything})
-    stable, ends = await asyncio.gather(
-        list_offsets(client, metadata, everything, read_committed=True),
-        list_offsets(client, metadata, everything),
+    read_by = {group.name: {*group.offsets, *owners[group.name]} for group in groups}
+    metadata = await client.metadata({at.topic for parts in read_by.values() for at in parts})
+    # All partitions of a group's topics count. Otherwise its lag would fall when a member that never committed leaves.
+    for parts in read_by.values():
+        for topic in {at.topic for at in parts}:
+            parts.update(
+                TopicPartition(topic, one.partition_index) for one in metadata.topics[topic].partitions
+            )
+    uncommitted = {at for group in groups for at in read_by[group.name] - group.offsets.keys()}
+    starts, stable, ends = await asyncio.gather(
+        list_offsets(client, metadata, uncommitted, EARLIEST),
+        list_offsets(client, metadata, metadata.leaders, read_committed=True),
+        list_offsets(client, metadata, metadata.leaders),
+    )
+    stuck = await find_stuck(
+        client, metadata, {at: one for at, one in stable.items() if one < ends.get(at, 0)}
     )
 
     def lag_of(group: _Group, at: TopicPartition) -> PartitionLag:
         committed, limit, end = group.offsets.get(at), stable.get(at), ends.get(at)
-        lag = max(end - committed, 0) if committed is not None and end is not None else None
+        position = starts.get(at) if committed is None else committed
+        lag = lag_between(position, end)
+        blocked = bool(lag) and position == limit
         return PartitionLag(
             topic=at[0],
             partition=at[1],
@@ -186,13 +218,14 @@ async def _with_lag(client: Client, groups: Collection[_Group]) -> list[GroupDet
             last_stable_offset=limit,
             high_watermark=end,
             lag=lag,
-            blocked=bool(lag) and committed == limit,
+            blocked=blocked,
+            stuck=blocked and stuck.get(at, False) is not False,
             client_id=owners[group.name].get(at),
         )
 
     details = []
     for group in groups:
-        partitions = [lag_of(group, at) for at in sorted({*group.offsets, *owners[group.name]})]
+        partitions = [lag_of(group, at) for at in sorted(read_by[group.name])]
         summary = GroupSummary(
             name=group.name,
             state=group.state,
@@ -200,28 +233,13 @@ async def _with_lag(client: Client, groups: Collection[_Group]) -> list[GroupDet
             members=len(group.members),
             topics=sorted({one.topic for one in partitions}),
             lag=sum(one.lag or 0 for one in partitions),
+            # During a rebalance, the members' assignments may not name all of their topics.
+            lag_is_complete=bool(partitions)
+            and group.state in ("Stable", "Empty")
+            and all(one.lag is not None for one in partitions),
         )
         details.append(GroupDetail(summary=summary, members=group.members, partitions=partitions))
     return details
-
-
-async def commit_offsets(client: Client, name: str, offsets: Mapping[TopicPartition, int]) -> None:
-    """Set a group's committed offsets. Raises KafkaError(NON_EMPTY_GROUP) while the group has members."""
-    by_topic = defaultdict(list)
-    for (topic, index), offset in offsets.items():
-        by_topic[topic].append({"partition_index": index, "committed_offset": offset})
-    topics = [{"name": topic, "partitions": partitions} for topic, partitions in by_topic.items()]
-
-    async def attempt() -> None:
-        response = await client.request(
-            await client.coordinator(name), ApiKey.OFFSET_COMMIT, group_id=name, topics=topics
-        )
-        for code in (one.error_code for topic in response.topics for one in topic.partitions):
-            if code is ErrorCode.unknown_member_id:
-                raise KafkaError(ErrorCode.non_empty_group, f"stop the consumers of group {name!r} first")
-            check(code)
-
-    await client.retrying(attempt)
 
 
 async def delete_group(client: Client, name: str) -> None:
@@ -231,6 +249,8 @@ async def delete_group(client: Client, name: str) -> None:
         response = await client.request(
             await client.coordinator(name), ApiKey.DELETE_GROUPS, groups_names=[name]
         )
-        check(response.results[0].error_code, f"cannot delete consumer group {name!r}")
+        code = response.results[0].error_code
+        hint = ": stop its consumers first" if code is ErrorCode.non_empty_group else ""
+        check(code, f"cannot delete consumer group {name!r}{hint}")
 
     await client.retrying(attempt)

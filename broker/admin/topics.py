@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from broker.admin.offsets import list_offsets
 from broker.admin.survey import survey
+from broker.admin.transactions import find_stuck
 from wire.admin import layouts
 from wire.apis import ApiKey
 from wire.client.metadata import EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLOAD, Metadata, TopicPartition
@@ -35,6 +36,8 @@ class PartitionInfo(Struct, frozen=True, kw_only=True):
     high_watermark: int | None
     size_bytes: int | None
     """On the leader's disk."""
+    stuck: bool | None
+    """Whether a stuck transaction holds back its records. None if records are held back for an unknown time."""
     local_start_offset: int | None = None
     """Earlier offsets are only in tiered storage. None unless `describe_topic` describes a tiered topic."""
     uploaded_offset: int | None = None
@@ -51,8 +54,12 @@ class TopicSummary(Struct, frozen=True, kw_only=True):
     """High watermark minus log start. This counts aborted records and the gaps that compaction leaves."""
     unstable_offsets: int
     """High watermark minus last stable offset: what read_committed consumers cannot see yet."""
-    size_bytes: int
+    size_bytes: int | None
+    """None unless the size of every partition is known."""
+    stuck: bool | None
+    """As in `PartitionInfo`, for the worst partition."""
     leaderless: int
+    """Partitions without a leader that answers."""
     under_replicated: int
 
 
@@ -133,6 +140,9 @@ async def _partition_infos(client: Client, metadata: Metadata) -> dict[str, list
     )
     # Read last, so that it is never below the last stable offset shown beside it.
     ends = await list_offsets(client, metadata, stable)
+    stuck = await find_stuck(
+        client, metadata, {at: stable[at] for at, end in ends.items() if stable[at] < end}
+    )
 
     def info(name: str, one: Any) -> PartitionInfo:
         at = TopicPartition(name, one.partition_index)
@@ -145,6 +155,7 @@ async def _partition_infos(client: Client, metadata: Metadata) -> dict[str, list
             last_stable_offset=stable.get(at),
             high_watermark=ends.get(at),
             size_bytes=sizes.get(one.leader_id, {}).get(at),
+            stuck=stuck.get(at, False),
         )
 
     return {
@@ -176,14 +187,16 @@ def _summarize(name: str, partitions: list[PartitionInfo]) -> TopicSummary:
     def distance(low: int | None, high: int | None) -> int:
         return max(high - low, 0) if low is not None and high is not None else 0
 
+    sizes, stuck = [one.size_bytes for one in partitions], {one.stuck for one in partitions}
     return TopicSummary(
         name=name,
         partitions=len(partitions),
         replication_factor=max((len(one.replicas) for one in partitions), default=0),
         offsets=sum(distance(one.log_start_offset, one.high_watermark) for one in partitions),
         unstable_offsets=sum(distance(one.last_stable_offset, one.high_watermark) for one in partitions),
-        size_bytes=sum(one.size_bytes or 0 for one in partitions),
-        leaderless=sum(one.leader < 0 for one in partitions),
+        size_bytes=None if None in sizes else sum(filter(None, sizes)),
+        stuck=True in stuck or (None if None in stuck else False),
+        leaderless=sum(one.high_watermark is None for one in partitions),
         under_replicated=sum(one.leader >= 0 and len(one.in_sync) < len(one.replicas) for one in partitions),
     )
 

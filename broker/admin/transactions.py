@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -14,7 +16,8 @@ from broker.admin.survey import ask_coordinators
 from wire.admin import multi_producer
 from wire.admin.inspection import DescribeTransactions, OpenTransaction, PartitionState, Transactions
 from wire.apis import ApiKey
-from wire.client.routing import Client, check
+from wire.client.metadata import Metadata, TopicPartition
+from wire.client.routing import Client, Unavailable, check
 from wire.errors import ErrorCode, KafkaError
 
 MAX_EXPLAINED_PARTITIONS: Final = 200
@@ -30,7 +33,7 @@ class BlockedPartition(Struct, frozen=True, kw_only=True):
     producer_id: int
     """Of the transaction that holds the last stable offset."""
     transaction: OpenTransaction | None
-    """None if no coordinator knows it as undecided: its outcome is on the way, or the coordinator is down."""
+    """None if no coordinator knows it as undecided: its outcome is on the way, or the caller may not see it."""
     transactions_behind: int
     """Further undecided transactions in this partition. The next one takes over when this one ends."""
 
@@ -71,6 +74,35 @@ async def list_transactions(client: Client, query: DescribeTransactions | None =
     )
 
 
+async def find_stuck(
+    client: Client, metadata: Metadata, held: Mapping[TopicPartition, int]
+) -> dict[TopicPartition, bool | None]:
+    """Tell for each partition whether a transaction older than `transaction_stuck_ms` is open in it.
+
+    Args:
+        held: The last stable offsets that are below their high watermarks.
+
+    Returns:
+        None for a partition whose transactions the caller may not see, or whose coordinator does not answer.
+    """
+    found: dict[TopicPartition, bool | None] = dict.fromkeys(held)
+    if held:
+        with suppress(Unavailable, KafkaError):  # The partitions stay unknown.
+            for one in (await list_transactions(client)).open:
+                for at in held.keys() & map(TopicPartition._make, one.partitions):
+                    found[at] = found[at] or one.is_stuck
+    unknown = {at: offset for at, offset in held.items() if found[at] is None}
+    return found | dict.fromkeys(await _advanced(client, metadata, unknown), False)
+
+
+async def _advanced(
+    client: Client, metadata: Metadata, stable: Mapping[TopicPartition, int]
+) -> list[TopicPartition]:
+    """The partitions whose last stable offsets have moved on, because their transactions have ended meanwhile."""
+    current = await list_offsets(client, metadata, stable, read_committed=True)
+    return [at for at, offset in current.items() if offset > stable[at]]
+
+
 async def why_stuck(client: Client, topic: str, partition: int | None = None) -> Diagnosis:
     """Find the transaction that holds the last stable offset of each partition of a topic, or of one partition."""
     return await client.retrying(partial(_why_stuck, client, topic, partition))
@@ -78,11 +110,8 @@ async def why_stuck(client: Client, topic: str, partition: int | None = None) ->
 
 async def _why_stuck(client: Client, topic: str, partition: int | None) -> Diagnosis:
     metadata = await client.metadata([topic])
-    if partition not in (None, *range(len(metadata.partitions(topic)))):
-        raise KafkaError(
-            ErrorCode.unknown_topic_or_partition, f"topic {topic!r} has no partition {partition}"
-        )
-    wanted = sorted(at for at in metadata.leaders if partition in (None, at[1]))
+    metadata.partitions(topic)
+    wanted = sorted(metadata.leaders) if partition is None else [metadata.require(topic, partition)]
     stable = await list_offsets(client, metadata, wanted, read_committed=True)
     ends = await list_offsets(client, metadata, stable)
     suspects = [at[1] for at in wanted if at in ends and stable[at] < ends[at]]
@@ -97,6 +126,9 @@ async def _why_stuck(client: Client, topic: str, partition: int | None) -> Diagn
     }
     producer_ids = tuple({state.undecided[0].producer_id for state in held.values()})
     known = await list_transactions(client, DescribeTransactions(producer_ids=producer_ids))
+    seen = {TopicPartition(topic, index): state.last_stable_offset for index, state in held.items()}
+    for at in await _advanced(client, metadata, seen):
+        del held[at.partition]
     return Diagnosis(
         topic=topic,
         now_ms=known.now_ms,

@@ -12,6 +12,7 @@ import click
 
 from broker.cli.diagnosis import connection_hint
 from broker.config.listeners import split_address
+from broker.security.audit import COMMAND_CLIENT_ID
 from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, read_properties
 from wire.client.routing import Client, Unavailable
 from wire.client.tcp import TcpTransport
@@ -90,7 +91,9 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
         servers = split_servers(bootstrap_server)
         try:
             with closing(TcpTransport(security)) as transport, asyncio.Runner() as runner:
-                running = operation(Client(transport, servers, retry_s=RETRY_S), **options)
+                running = operation(
+                    Client(transport, servers, client_id=COMMAND_CLIENT_ID, retry_s=RETRY_S), **options
+                )
                 # `runner.run` turns Ctrl-C into a cancellation, which a command that reads the terminal never sees.
                 exit_code = runner.get_loop().run_until_complete(running)
         except KafkaError as error:

@@ -16,6 +16,7 @@ from broker.config.listeners import Listener, resolve_listeners, split_address
 from broker.config.security_config import ListenerConfig, SecurityConfig
 from broker.config.sources import DEFAULT, ConfigError, Settings
 from storage.tiered.urls import check_url
+from wire.schemas.settings import RegistrySettings, parse_urls
 
 Positive = Annotated[int, Meta(ge=1)]
 NotNegative = Annotated[int, Meta(ge=0)]
@@ -127,6 +128,25 @@ class RemoteStorageConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=Tru
     """The memory for remote data that consumers are reading."""
     read_threads: Positive = 8
     """The number of concurrent reads from the store."""
+
+
+class SchemaRegistryConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The `[schema_registry]` table: where the console finds the schemas of Avro and Protobuf records."""
+
+    url: str = ""
+    """The URL of a Confluent-compatible schema registry, or several separated by commas. Only the console uses it."""
+    username: str = ""
+    """For HTTP basic authentication."""
+    password: str = ""
+    """The password of `username`."""
+    ca_file: str = ""
+    """A PEM file with the authorities to trust, instead of the system's."""
+
+    def settings(self) -> RegistrySettings | None:
+        """The settings of a registry client, or None without a URL. Raises ValueError if a URL is invalid."""
+        urls = parse_urls(self.url)
+        user_info = f"{self.username}:{self.password}" if self.username else None
+        return RegistrySettings(urls, user_info, self.ca_file or None) if urls else None
 
 
 class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -263,6 +283,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """The metadata store writes a snapshot when its log has grown by this much."""
     limits: Limits = Limits()
     remote_storage: RemoteStorageConfig = msgspec.field(default_factory=RemoteStorageConfig)
+    schema_registry: SchemaRegistryConfig = SchemaRegistryConfig()
     security: SecurityConfig = msgspec.field(default_factory=SecurityConfig)
     listeners: dict[str, ListenerConfig] = msgspec.field(default_factory=dict)
     """Listeners in addition to `listen`, by name. All nodes of a cluster need the same names."""
@@ -326,6 +347,10 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
         check_url(config.remote_storage.url)
     except ValueError as error:
         raise ConfigError(f"remote_storage.url: {error}") from error
+    try:
+        config.schema_registry.settings()
+    except ValueError as error:
+        raise ConfigError(f"schema_registry.url: {error}") from error
     with checking("peers"):
         peers = parse_peers(config.peers)
     with checking("node_id", "peers"):

@@ -254,10 +254,11 @@ class Monitor:
         ]
         oldest = heapq.nsmallest(MAX_OPEN_TRANSACTIONS, undecided, key=lambda one: one.created_ms)
         recent = (*stats.recent_commits, *stats.recent_aborts) if producer_ids is None else ()
+        stuck_before_ms = self._scheduler.now_ms() - self._settings.current.transaction_stuck_ms
         return inspection.Transactions(
             now_ms=self._scheduler.now_ms(),
             open_count=len(undecided),
-            open=tuple(_describe_open(one) for one in oldest),
+            open=tuple(_describe_open(one, stuck_before_ms) for one in oldest),
             finished=tuple(
                 inspection.FinishedTransaction(
                     transactional_id=transactional_id,
@@ -293,7 +294,7 @@ def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Ran
     return f"its replicas are being rebuilt on other nodes ({len(held)} left)"
 
 
-def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:
+def _describe_open(transaction: Transaction, stuck_before_ms: int) -> inspection.OpenTransaction:
     member = transaction.membership
     return inspection.OpenTransaction(
         transactional_id=transaction.transactional_id,
@@ -302,6 +303,7 @@ def _describe_open(transaction: Transaction) -> inspection.OpenTransaction:
         sequence=transaction.txn_seq,
         state=transaction.state.value.lower(),
         started_ms=transaction.created_ms,
+        is_stuck=transaction.created_ms < stuck_before_ms,
         deadline_ms=transaction.deadline_ms if transaction.deadline_ms < NEVER_MS else None,
         partitions=tuple(sorted(transaction.partitions)),
         groups=tuple(sorted(transaction.groups)),

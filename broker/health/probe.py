@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from broker.config.listeners import DEFAULT_LISTENER, join_address
 from broker.coordinator.manager import ShardManager
+from broker.groups import group_views
 from broker.metadata.cluster_view import METADATA, RangeStatus, on_listener, range_name
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.monitoring.problems import Finding, Kind
@@ -91,12 +92,22 @@ class Probe:
         headers = sum(len(one.table.by_key) for one in shards.coordinators())
         return headers, sum(one.store.count(keys.PENDING_OFFSETS) for one in shards)
 
-    def committed_offsets(self) -> Iterator[tuple[str, str, int, int]]:
-        """(group, topic, partition, offset) for the consumer groups that this node coordinates."""
-        for shard in self._member.shards:
-            for group in shard.offsets.group_ids():
+    def consumed_topics(self) -> Iterator[tuple[str, str, dict[int, int]]]:
+        """(group, topic, committed offsets by partition) for the consumer groups that this node coordinates.
+
+        A topic counts if the group has an offset in it or subscribes to it.
+        """
+        for shard in list(self._member.shards):
+            for group in [one.group_id for one in group_views.all_groups(shard)]:
+                described = shard.groups.describe(group)
+                subscribed = group_views.subscribed_topics(described) if described is not None else None
+                topics: dict[str, dict[int, int]] = {
+                    topic: {} for topic in subscribed or () if shard.topics.get(topic) is not None
+                }
                 for (topic, index), committed in shard.offsets.all_committed(group):
-                    yield group, topic, index, committed.offset
+                    topics.setdefault(topic, {})[index] = committed.offset
+                for topic, offsets in topics.items():
+                    yield group, topic, offsets
 
     def ranges_at_risk(self) -> Sequence[RangeStatus]:
         """The Raft groups that may be leaderless or under-replicated. Cheap while the cluster is healthy."""

@@ -134,7 +134,8 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             "consumer_group_lag",
             "gauge",
             ("group", "topic"),
-            "High watermark minus committed offset, summed over partitions. Reported by the group's coordinator.",
+            "High watermark minus committed offset, summed over partitions. A partition without a committed offset "
+            "counts from its log start. NaN while a leader does not answer. Reported by the group's coordinator.",
         ),
         Metric(
             "topic_unstable_offsets",

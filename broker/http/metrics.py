@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
+import math
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from importlib import metadata as packages
 from itertools import accumulate, islice
@@ -14,6 +15,7 @@ from prometheus_client import CollectorRegistry, ProcessCollector, generate_late
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from broker.admin.groups import lag_between
 from broker.admin.offsets import list_offsets
 from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER
 from broker.http.context import HttpContext
@@ -22,7 +24,7 @@ from broker.security.visibility import Visibility
 from storage.io.histogram import BOUNDS_S, Histogram
 from wire.admin.inspection import DescribeNode, NodeStatus
 from wire.apis import APIS, ApiKey
-from wire.client.metadata import TopicPartition
+from wire.client.metadata import EARLIEST
 from wire.client.routing import Client, Unavailable
 from wire.errors import ErrorCode, KafkaError
 
@@ -31,7 +33,6 @@ log = logging.getLogger("sealog")
 LAG_SAMPLE_S: Final = 0.1
 MAX_LAG_OFFSETS: Final = 100_000
 """Committed offsets examined in one scrape."""
-OFFSETS_PER_ITERATION: Final = 2_000
 
 Labels = tuple[str, ...]
 Series = float | Histogram | Mapping[Any, float | Histogram]
@@ -188,32 +189,53 @@ class Exporter:
         yield "transaction_index_query_seconds", stats.index_query_latency
         yield "transaction_uncollected_records", {("header",): headers, ("operation",): operations}
 
-    async def _consumer_lag(self, client: Client, visibility: Visibility) -> Counter[Labels]:
-        """The offsets are stored here, but the high watermarks must come from the leaders."""
-        remaining = islice(self._context.monitor.probe.committed_offsets(), MAX_LAG_OFFSETS)
-        committed: list[tuple[str, str, int, int]] = []
-        while chunk := list(islice(remaining, OFFSETS_PER_ITERATION)):
-            committed += (one for one in chunk if visibility.group(one[0]) and visibility.topic(one[1]))
+    async def _consumer_lag(self, client: Client, visibility: Visibility) -> dict[Labels, float]:
+        """The offsets are stored here, but the high watermarks must come from the leaders.
+
+        A sum with an unknown part is NaN. Without that part, it would look like progress.
+        """
+        lag: dict[Labels, float] = {}
+        committed: dict[tuple[str, str], dict[int, int]] = {}
+        examined = 0
+        for group, topic, offsets in self._context.monitor.probe.consumed_topics():
+            if visibility.group(group) and visibility.topic(topic):
+                committed[group, topic] = offsets
+            examined += len(offsets) + 1
+            if examined > MAX_LAG_OFFSETS:
+                lag[OTHER, OTHER] = math.nan
+                break
             await asyncio.sleep(0)
-        lag = Counter[Labels]()
-        if not committed:
-            return lag
-        try:
-            async with asyncio.timeout(5):
-                metadata = await client.metadata({topic for _, topic, _, _ in committed})
-                ends = await list_offsets(
-                    client, metadata, {(topic, index) for _, topic, index, _ in committed}
-                )
-        except (Unavailable, KafkaError, TimeoutError) as error:
-            log.debug("consumer lag is missing from this scrape: %r", error)
-            return lag
-        for group, topic, index, offset in committed:
-            if (topic, index) in ends:
-                fits = (group, topic) in lag or len(lag) < MAX_LAG_SERIES
-                lag[(group, topic) if fits else (OTHER, OTHER)] += max(
-                    ends[TopicPartition(topic, index)] - offset, 0
-                )
+        bounds = await _log_bounds(client, {topic for _, topic in committed}) if committed else {}
+        for (group, topic), offsets in committed.items():
+            lags = [
+                lag_between(offsets.get(index, start), end) for index, start, end in bounds.get(topic, ())
+            ]
+            labels = (group, topic) if len(lag) < MAX_LAG_SERIES else (OTHER, OTHER)
+            lag[labels] = lag.get(labels, 0) + (
+                math.nan if None in lags or not lags else sum(filter(None, lags))
+            )
+            await asyncio.sleep(0)
         return lag
+
+
+async def _log_bounds(
+    client: Client, topics: set[str]
+) -> dict[str, list[tuple[int, int | None, int | None]]]:
+    """The index, log start offset and high watermark of each topic's partitions, as far as they are known."""
+    try:
+        async with asyncio.timeout(5):
+            metadata = await client.metadata(topics)
+            starts, ends = await asyncio.gather(
+                list_offsets(client, metadata, metadata.leaders, EARLIEST),
+                list_offsets(client, metadata, metadata.leaders),
+            )
+    except (Unavailable, KafkaError, TimeoutError) as error:
+        log.debug("consumer lag is unknown in this scrape: %r", error)
+        return {}
+    bounds = defaultdict(list)
+    for at in metadata.leaders:
+        bounds[at.topic].append((at.partition, starts.get(at), ends.get(at)))
+    return bounds
 
 
 def _family(name: str, series: Series) -> Metric:

@@ -16,6 +16,7 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
+from broker.admin.scan_process import ScanProcess
 from broker.config.listeners import split_address
 from broker.http import api, browser_guard
 from broker.http.authentication import HttpAuthenticator
@@ -36,7 +37,8 @@ _server_log = logging.getLogger("sealog.http")
 MAX_CONNECTIONS: Final = 128
 """The broker needs its file descriptors for Kafka clients and segments."""
 TLS_HANDSHAKE_S: Final = 5.0
-MAX_BODY_BYTES: Final = 64 << 10
+MAX_BODY_BYTES: Final = 256 << 10
+"""Enough to move a consumer group in about 2,000 partitions."""
 MAX_CONCURRENT_REQUESTS: Final = 16
 """Of the admin API, and separately of `/metrics`, so that console users cannot starve Prometheus."""
 READINESS_MAX_AGE_MS: Final = 500
@@ -53,6 +55,9 @@ _CONTENT_TYPES: Final = {
 _STATUS_BY_ERROR: Final = {
     ErrorCode.unknown_topic_or_partition: 404,
     ErrorCode.group_id_not_found: 404,
+    ErrorCode.resource_not_found: 404,
+    ErrorCode.topic_already_exists: 409,
+    ErrorCode.non_empty_group: 409,
     ErrorCode.invalid_txn_state: 409,
     ErrorCode.invalid_producer_epoch: 409,
     ErrorCode.cluster_authorization_failed: 403,
@@ -109,6 +114,7 @@ class AdminApplication:
             one.name: one.read_bytes() for one in (resources.files("broker.http") / "static").iterdir()
         }
         self.app = web.Application(middlewares=[self._guard], client_max_size=MAX_BODY_BYTES)
+        self.app[api.SCANNER] = ScanProcess(config.schema_registry.settings())
         router = self.app.router
         router.add_get("/health/live", self._live)
         router.add_get("/health/ready", self._ready)
@@ -117,12 +123,13 @@ class AdminApplication:
         router.add_get("/static/{name}", self._static)
         for (method, path), operation in api.ROUTES.items():
             router.add_route(
-                method, f"/api/v1/{path}", partial(self._limited, "api", partial(self._api, operation))
+                method, f"/api/v1/{path}", partial(self._limited, "api", partial(self._api, path, operation))
             )
 
     def close(self) -> None:
         """Stop background work."""
         self._exporter.close()
+        self.app[api.SCANNER].close()
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -192,21 +199,22 @@ class AdminApplication:
             headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4},
         )
 
-    async def _api(self, operation: api.Operation, client: Client, request: web.Request) -> web.Response:
+    async def _api(
+        self, path: str, operation: api.Operation, client: Client, request: web.Request
+    ) -> web.Response:
         if request.method == "GET":
             return _json(await operation(client, request))
         # A node does not audit the requests that it gets from its peers, so the change is recorded here.
         audit = self._context.security.authenticator.access.audit
         caller, name = request[_CALLER], f"{request.method} {request.path}"
-        # The body is recorded in full. If it were cut, leading whitespace would hide what the request changes.
-        change_id = audit.change(caller, name, (await request.read()).decode())
+        change_id = audit.change(caller, name, await api.audited_body(path, request))
         try:
             result = await operation(client, request)
         except Exception as error:
             audit.result(caller, name, change_id, loggable(f"failed: {error}"))
             raise
         audit.result(caller, name, change_id, "done")
-        return _json(result)
+        return _json({} if result is None else result)
 
     async def _static(self, request: web.Request) -> web.Response:
         name = request.match_info.get("name", "index.html")

@@ -18,7 +18,7 @@ from broker.groups.consumer.topics import TopicSource
 from broker.net.call import Call, Steps
 from broker.net.tenants import Tenants
 from broker.security.access import AccessControl
-from broker.security.audit import MAX_TEXT_CHARS, AuditBudgetExceeded, loggable
+from broker.security.audit import MAX_TEXT_CHARS, AuditBudgetExceeded, is_manual_write, loggable
 from broker.security.permissions import Rule, screen
 from broker.security.quotas import QuotaKind
 from broker.security.screening import ITEM_COST_US, Amendment, Screening, amended
@@ -147,7 +147,10 @@ class Gate:
         audit, caller = self._access.audit, call.caller
         if call.api_key == ApiKey.METADATA:
             self._audit_auto_creation(call, request)
-        elif not self._node.permissions[call.api_key].is_change(request):
+        elif not (
+            self._node.permissions[call.api_key].is_change(request)
+            or is_manual_write(call.api_key, call.client_id)
+        ):
             return
         elif audit.sink is not None:
             content = yield from _convert(call, (), partial(loggable, request))

@@ -24,6 +24,7 @@ from broker.security.shares import NOT_LOGGED_IN
 from storage.io.clock import Scheduler
 from txn.ledger import Ledger, Resource
 from wire.acls import Operation, ResourceType
+from wire.apis import ApiKey
 
 REFUSALS_PER_SECOND: Final = 50
 """Denials and failed logins that are written for one address."""
@@ -35,6 +36,18 @@ _SECRET_SETTING: Final = re.compile(r"password|secret|jaas|token|credential|\.ke
 
 _Account = tuple[str, str]
 """A kind of event and a principal, which is "" for failed logins."""
+
+
+COMMAND_CLIENT_ID: Final = "sealog-cli"
+_DATA_CHANGES: Final = frozenset({ApiKey.PRODUCE, ApiKey.OFFSET_COMMIT})
+
+
+def is_manual_write(api_key: int, client_id: str) -> bool:
+    """Whether an operator writes records or moves offsets with the `sealog` command.
+
+    Applications send the same requests far too often to record them, and only the client id tells the two apart.
+    """
+    return client_id == COMMAND_CLIENT_ID and api_key in _DATA_CHANGES
 
 
 class AuditBudgetExceeded(Exception):

@@ -117,6 +117,8 @@ class OpenTransaction(Struct, frozen=True, kw_only=True):
     partitions: tuple[tuple[str, int], ...]
     groups: tuple[str, ...]
     member_of: Sink | None = None
+    is_stuck: bool = False
+    """It has been open for longer than its coordinator's `transaction_stuck_ms`."""
 
 
 class FinishedTransaction(Struct, frozen=True, kw_only=True):

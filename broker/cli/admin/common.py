@@ -17,6 +17,15 @@ EXIT_REFUSED: Final = 1
 
 json_option = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of text.")
 yes_option = click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")
+dry_run_option = click.option("--dry-run", is_flag=True, help="Only show the preview.")
+partitions_option = click.option(
+    "-p",
+    "--partition",
+    "partitions",
+    type=click.IntRange(min=0),
+    multiple=True,
+    help="Repeatable.  [default: all]",
+)
 
 
 def confirm(question: str, yes: bool) -> None:

@@ -1,17 +1,29 @@
-"""`sealog group`: list, describe, seek and delete consumer groups."""
+"""`sealog group`: list, describe and delete consumer groups, and move their offsets."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from datetime import datetime
 
 import click
+from msgspec.structs import astuple
 
 from broker.admin import groups
-from broker.admin.offsets import list_offsets
-from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
+from broker.admin.scan import LocalScanner
+from broker.admin.seek import Move, move_group, plan_seek, plan_skip
+from broker.cli.admin.common import (
+    confirm,
+    counted,
+    dry_run_option,
+    json_option,
+    partitions_option,
+    print_json,
+    print_table,
+    report,
+    yes_option,
+)
+from broker.cli.admin.records import describe_record, registry_option
 from broker.cli.connect import admin_command
-from wire.client.metadata import EARLIEST, LATEST
+from wire.client.metadata import TopicPartition
 from wire.client.routing import Client
 
 
@@ -31,7 +43,7 @@ async def list_(client: Client, as_json: bool) -> None:
         return
     print_table(
         ("name", "state", "protocol", "members", "lag", "topics"),
-        ((one.name, one.state, one.type, one.members, one.lag, ",".join(one.topics)) for one in found),
+        ((one.name, one.state, one.type, one.members, _lag(one), ",".join(one.topics)) for one in found),
         empty="No consumer groups.",
     )
 
@@ -47,7 +59,7 @@ async def describe(client: Client, name: str, as_json: bool) -> None:
         print_json(found)
         return
     summary = found.summary
-    click.echo(f"State {summary.state}, {summary.members} member(s), total lag {summary.lag}.\n")
+    click.echo(f"State {summary.state}, {summary.members} member(s), total lag {_lag(summary)}.\n")
     print_table(
         ("topic", "partition", "committed", "last-stable", "high-watermark", "lag", "client-id"),
         (
@@ -70,19 +82,14 @@ async def describe(client: Client, name: str, as_json: bool) -> None:
             ("member-id", "client-id", "host", "partitions"),
             ((one.member_id, one.client_id, one.host, len(one.partitions)) for one in found.members),
         )
-    for topic in sorted({one.topic for one in found.partitions if one.blocked}):
+    for topic in sorted({one.topic for one in found.partitions if one.stuck}):
         click.echo(f"\nAn open transaction holds this group back. Run: sealog txn why {topic}")
 
 
-def _timestamp(target: str) -> int:
-    if target in ("start", "end"):
-        return EARLIEST if target == "start" else LATEST
-    try:
-        return max(int(datetime.fromisoformat(target).timestamp() * 1000), 0)
-    except ValueError:
-        raise click.BadParameter(
-            f"{target!r} is not start, end or an ISO 8601 time", param_hint="--to"
-        ) from None
+def _lag(summary: groups.GroupSummary) -> int | str:
+    if summary.lag_is_complete:
+        return summary.lag
+    return f">={summary.lag} (incomplete)" if summary.lag else "unknown"
 
 
 @group.command()
@@ -91,38 +98,76 @@ def _timestamp(target: str) -> int:
     "--to",
     "target",
     required=True,
-    metavar="start|end|TIME",
-    help="The log start, the last stable offset, or the first record at or after an ISO 8601 time.",
+    metavar="start|end|OFFSET|+N|-N|TIME",
+    help="The log start, the last stable offset, an offset, a shift, or the first record since an ISO 8601 time or an "
+    "age such as 15m.",
 )
-@click.option(
-    "-t", "--topic", "topics", multiple=True, help="[default: the topics that the group has offsets for]"
-)
+@click.option("-t", "--topic", "topics", multiple=True, help="Repeatable.  [default: the group's topics]")
+@partitions_option
+@dry_run_option
 @yes_option
 @json_option
 @admin_command
 async def seek(
-    client: Client, name: str, target: str, topics: Sequence[str], yes: bool, as_json: bool
+    client: Client,
+    name: str,
+    target: str,
+    topics: Sequence[str],
+    partitions: Sequence[int],
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
 ) -> None:
-    """Move the committed offsets of the consumer group NAME. Its consumers must be stopped."""
-    timestamp = _timestamp(target)
-    topics = topics or (await groups.describe_group(client, name)).summary.topics
-    metadata = await client.existing(*topics)
-    wanted = metadata.leaders
-    # The end is read first: a record that arrives between the two look-ups is then not skipped.
-    ends = await list_offsets(client, metadata, wanted, read_committed=True)
-    found = await list_offsets(client, metadata, ends, timestamp, read_committed=True)
-    if missing := [f"{topic}-{index}" for topic, index in wanted if (topic, index) not in found]:
-        raise click.ClickException(f"no leader answers for {', '.join(missing)}; no offset was changed")
-    offsets = {at: offset if offset >= 0 else ends[at] for at, offset in sorted(found.items())}
-    rows = [(*at, offset) for at, offset in offsets.items()]
+    """Reset the committed offsets of the consumer group NAME, after a preview. Its consumers must be stopped."""
+    await _move(
+        client, name, await plan_seek(client, name, target, topics, partitions), dry_run, yes, as_json
+    )
+
+
+@group.command()
+@click.argument("name")
+@click.option("-t", "--topic", required=True, help="The record's topic.")
+@click.option("-p", "--partition", type=click.IntRange(min=0), required=True, help="The record's partition.")
+@click.option(
+    "-o", "--offset", type=click.IntRange(min=0), help="[default: the next record that the group would get]"
+)
+@registry_option
+@dry_run_option
+@yes_option
+@json_option
+@admin_command
+async def skip(
+    client: Client,
+    name: str,
+    topic: str,
+    partition: int,
+    offset: int | None,
+    scanner: LocalScanner,
+    dry_run: bool,
+    yes: bool,
+    as_json: bool,
+) -> None:
+    """Move the consumer group NAME past one record, after showing it. Its consumers must be stopped."""
+    plan = await plan_skip(client, scanner, name, TopicPartition(topic, partition), offset)
     if not as_json:
-        print_table(
-            ("topic", "partition", "new-offset"), rows, empty="The group has no offsets; name a --topic."
+        click.echo(describe_record(plan.record))
+    if plan.also_skipped:
+        click.echo(
+            f"Warning: this also skips the {counted(plan.also_skipped, 'offset')} before the record.\n",
+            err=True,
         )
-    confirm(f"Move {len(offsets)} offset(s) of group {name}?", yes)
-    await groups.commit_offsets(client, name, offsets)
-    moved = [{"topic": topic, "partition": index, "offset": offset} for topic, index, offset in rows]
-    report(as_json, moved, f"Moved {len(offsets)} offset(s).")
+    await _move(client, name, [plan.move], dry_run, yes, as_json)
+
+
+async def _move(
+    client: Client, name: str, moves: Sequence[Move], dry_run: bool, yes: bool, as_json: bool
+) -> None:
+    if not as_json:
+        print_table(("topic", "partition", "committed", "new-offset", "new-lag"), map(astuple, moves))
+    if not dry_run:
+        confirm(f"Move {len(moves)} offset(s) of group {name}?", yes)
+        await move_group(client, name, moves)
+    report(as_json, moves, "Nothing was changed." if dry_run else f"Moved {len(moves)} offset(s).")
 
 
 @group.command()

@@ -1,32 +1,26 @@
-"""`sealog topic`: create, list, describe, alter and delete topics, and produce and consume records."""
+"""`sealog topic`: create, list, describe, alter and delete topics, and delete their records."""
 
 from __future__ import annotations
 
-import asyncio
-import itertools
-import os
-import sys
-import time
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from typing import Final
+from collections.abc import Sequence
 
 import click
-import msgspec
 
-from broker.admin import records, topics
-from broker.admin.offsets import list_offsets
-from broker.cli.admin.common import confirm, json_option, print_json, print_table, report, yes_option
+from broker.admin import seek, topics
+from broker.cli.admin.common import (
+    confirm,
+    dry_run_option,
+    json_option,
+    partitions_option,
+    print_json,
+    print_table,
+    report,
+    yes_option,
+)
+from broker.cli.admin.records import consume, produce, search
 from broker.cli.connect import admin_command
 from wire.admin import layouts
 from wire.client.routing import Client
-from wire.records.encoding import Record
-from wire.records.partitioner import partition_for_key
-
-READ_BYTES: Final = 64 << 10
-"""How much of standard input goes into one round of batches."""
-PAGE_RECORDS: Final = 5_000
-POLL_S: Final = 0.2
 
 
 def parse_settings(_context: click.Context, _option: click.Parameter, pairs: Sequence[str]) -> dict[str, str]:
@@ -38,14 +32,11 @@ def parse_settings(_context: click.Context, _option: click.Parameter, pairs: Seq
 
 
 _count = click.IntRange(1, (1 << 15) - 1)
-_partition_option = click.option(
-    "-p", "--partition", type=click.IntRange(0, (1 << 31) - 1), help="Only this partition."
-)
 
 
-@click.group()
+@click.group(commands=[produce, consume, search])
 def topic() -> None:
-    """Manage topics, and produce and consume records."""
+    """Manage topics, and produce, consume and search records."""
 
 
 @topic.command()
@@ -80,7 +71,7 @@ async def list_(client: Client, as_json: bool) -> None:
         print_json(found)
         return
     print_table(
-        ("name", "partitions", "replicas", "offsets", "held-back", "bytes", "leaderless"),
+        ("name", "partitions", "replicas", "offsets", "held-back", "bytes", "status"),
         (
             (
                 one.name,
@@ -89,12 +80,22 @@ async def list_(client: Client, as_json: bool) -> None:
                 one.offsets,
                 one.unstable_offsets,
                 one.size_bytes,
-                one.leaderless,
+                _status(one),
             )
             for one in found
         ),
         empty="No topics.",
     )
+
+
+def _status(one: topics.TopicSummary) -> str:
+    if one.leaderless:
+        return f"{one.leaderless} without a leader"
+    if one.stuck:
+        return "stuck transaction"
+    if one.under_replicated:
+        return f"{one.under_replicated} under-replicated"
+    return "open transaction" if one.stuck is None else "healthy"
 
 
 @topic.command()
@@ -184,119 +185,32 @@ async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
     report(as_json, {"deleted": name}, f"Deleted topic {name}.")
 
 
-@topic.command()
+@topic.command("delete-records")
 @click.argument("name")
-@_partition_option
 @click.option(
-    "-K", "--key-separator", metavar="TEXT", help="The part of each line before this is the record's key."
+    "--before",
+    required=True,
+    metavar="end|OFFSET|TIME",
+    help="The new log start: the last stable offset, an offset, an ISO 8601 time, or an age such as 7d.",
 )
+@partitions_option
+@dry_run_option
+@yes_option
 @json_option
 @admin_command
-async def produce(
-    client: Client, name: str, partition: int | None, key_separator: str | None, as_json: bool
+async def delete_records(
+    client: Client, name: str, before: str, partitions: Sequence[int], dry_run: bool, yes: bool, as_json: bool
 ) -> None:
-    """Write each line of standard input to the topic NAME as a record.
-
-    Keys choose the partition as in Kafka's Java client.
-    """
-    count = len((await client.existing(name)).partitions(name))
-    written = 0
-    for sticky, lines in zip(itertools.cycle(range(count)), _line_groups(), strict=False):
-        batches: dict[int, list[Record]] = defaultdict(list)
-        for line in lines:
-            before, found, after = (
-                line.partition(os.fsencode(key_separator)) if key_separator else (line, b"", b"")
-            )
-            key, value = (before, after) if found else (None, line)
-            default = sticky if key is None else partition_for_key(key, count)
-            record = Record(key, value, timestamp=time.time_ns() // 1_000_000)
-            batches[default if partition is None else partition].append(record)
-        for index, batch in batches.items():
-            await records.produce(client, name, index, batch)
-        written += len(lines)
-    report(as_json, {"topic": name, "records": written}, f"Wrote {written} record(s) to {name}.")
-
-
-def _line_groups() -> Iterator[list[bytes]]:
-    """Yield the complete lines that are available, so that a typed line is sent at once and a file in batches."""
-    rest = b""
-    while chunk := sys.stdin.buffer.read1(READ_BYTES):  # type: ignore[union-attr]  # it is a BufferedReader
-        *lines, rest = (rest + chunk).split(b"\n")
-        if lines:
-            yield lines
-    if rest:
-        yield [rest]
-
-
-@topic.command()
-@click.argument("name")
-@_partition_option
-@click.option(
-    "-o", "--offset", default="start", show_default=True, metavar="start|end|N", help="Where to begin."
-)
-@click.option("-n", "--count", type=click.IntRange(min=1), help="Stop after this many records.")
-@click.option("-f", "--follow", is_flag=True, help="Wait for new records instead of stopping at the end.")
-@click.option("--uncommitted", is_flag=True, help="Include aborted and undecided records.")
-@click.option(
-    "--json", "as_json", is_flag=True, help="Print one object per record, with key, headers and outcome."
-)
-@admin_command
-async def consume(
-    client: Client,
-    name: str,
-    partition: int | None,
-    offset: str,
-    count: int | None,
-    follow: bool,
-    uncommitted: bool,
-    as_json: bool,
-) -> None:
-    """Print the values of the topic NAME, one per line. Joins no group and commits no offsets."""
-    if offset not in ("start", "end") and not offset.isdecimal():
-        raise click.BadParameter(f"{offset!r} is not start, end or an offset", param_hint="--offset")
-    metadata = await client.existing(name)
-    indexes = range(len(metadata.partitions(name))) if partition is None else [partition]
-    positions: dict[int, int] = {}
-    ends: dict[int, int] = {}
-    for index in indexes:
-        page = await records.read_page(client, name, index, None, 0)
-        ends[index] = page.high_watermark if uncommitted else page.last_stable_offset
-        start = {"start": 0, "end": ends[index]}[offset] if not offset.isdecimal() else int(offset)
-        positions[index] = max(start, page.log_start_offset)
-    printed = 0
-    while True:
-        for index in indexes:
-            while positions[index] < ends[index]:
-                page = await records.read_page(client, name, index, positions[index], PAGE_RECORDS)
-                for message in page.messages:
-                    if message.offset < ends[index] and (uncommitted or message.outcome != "aborted"):
-                        _print_message(index, message, as_json)
-                        printed += 1
-                        if printed == count:
-                            return
-                if page.next_offset <= positions[index]:
-                    break
-                positions[index] = min(page.next_offset, ends[index])
-        if not follow:
-            return
-        await asyncio.sleep(POLL_S)
-        metadata = await client.existing(name)
-        latest = await list_offsets(client, metadata, metadata.leaders, read_committed=not uncommitted)
-        ends |= {index: end for (_, index), end in latest.items()}
-
-
-def _print_message(partition: int, message: records.Message, as_json: bool) -> None:
+    """Delete the oldest records of the topic NAME. Shows a preview first."""
+    moves = await seek.plan_deletion(client, name, before, partitions)
+    rows = [
+        (one.partition, one.current, one.offset, one.offset - (one.current or 0), one.remaining)
+        for one in moves
+    ]
     if not as_json:
-        click.echo(message.value or b"")
-        return
-
-    def text(data: bytes | None) -> str | None:
-        return None if data is None else data.decode(errors="backslashreplace")
-
-    fields = {"partition": partition, **msgspec.structs.asdict(message)}
-    headers = [(name, text(value)) for name, value in message.headers]
-    click.echo(
-        msgspec.json.encode(
-            fields | {"key": text(message.key), "value": text(message.value), "headers": headers}
-        )
-    )
+        print_table(("partition", "log-start", "new-log-start", "deleted", "kept"), rows)
+    total = sum(row[3] for row in rows)
+    if not dry_run:
+        confirm(f"Delete {total} offset(s) of {name}? This cannot be undone.", yes)
+        await seek.delete_records(client, {one.at: one.offset for one in moves})
+    report(as_json, moves, "Nothing was changed." if dry_run else f"Deleted {total} offset(s) of {name}.")

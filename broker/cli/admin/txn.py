@@ -41,7 +41,7 @@ def _print_open(found: Iterable[OpenTransaction], now_ms: int) -> None:
         (
             (
                 one.transactional_id,
-                one.state,
+                f"{one.state} (stuck)" if one.is_stuck else one.state,
                 one.producer_id,
                 one.producer_epoch,
                 duration(now_ms - one.started_ms),
@@ -138,9 +138,15 @@ async def abort(client: Client, transactional_id: str, yes: bool, as_json: bool)
 @json_option
 @admin_command
 async def why(client: Client, topic: str, partition: int | None, as_json: bool) -> int:
-    """Explain what blocks read_committed consumers of TOPIC. Exits with 1 if something does."""
+    """Explain what blocks read_committed consumers of TOPIC.
+
+    Exits with 1 unless all partitions have a leader and their transactions are younger than transaction_stuck_ms.
+    """
     found = await transactions.why_stuck(client, topic, partition)
-    exit_code = EXIT_REFUSED if found.blocked_count or found.unavailable else 0
+    suspects = [
+        one.transaction for one in found.blocked if one.transaction is None or one.transaction.is_stuck
+    ]
+    exit_code = EXIT_REFUSED if suspects or found.unavailable else 0
     if as_json:
         print_json(found)
         return exit_code
@@ -151,7 +157,7 @@ async def why(client: Client, topic: str, partition: int | None, as_json: bool) 
                 one.partition,
                 one.last_stable_offset,
                 one.high_watermark - one.last_stable_offset,
-                one.transaction.transactional_id if one.transaction else "(being decided)",
+                one.transaction.transactional_id if one.transaction else "(hidden or being decided)",
                 one.producer_id,
                 one.transaction and duration(found.now_ms - one.transaction.started_ms),
                 one.transaction and _times_out(one.transaction, found.now_ms),
@@ -162,7 +168,9 @@ async def why(client: Client, topic: str, partition: int | None, as_json: bool) 
     )
     if found.blocked_count > len(found.blocked):
         click.echo(f"... and {found.blocked_count - len(found.blocked)} more partitions")
-    for name in sorted({one.transaction.transactional_id for one in found.blocked if one.transaction}):
+    if found.blocked and not suspects:
+        click.echo("\nNone of these is stuck: each is younger than transaction_stuck_ms.")
+    for name in sorted({one.transactional_id for one in suspects if one is not None}):
         click.echo("\n" + printable(f"If its producer is gone, run: sealog txn abort {shlex.quote(name)}"))
     if found.unavailable:
         click.echo(f"\nNo leader answers for partition {found.unavailable}. Run: sealog cluster status")

@@ -13,13 +13,14 @@ async function call(path, options) {
     throw new Error("The broker does not answer. Check that it is running.");
   }
   const body = await response.text().then(parse).catch(() => ({ message: `The server answered with status ${response.status}.` }));
+  options.signal?.throwIfAborted();
   if (!response.ok) throw new Error(body.message);
   return body;
 }
 
-export function get(path, query = {}) {
+export function get(path, query = {}, signal = null) {
   const given = Object.entries(query).filter(([, value]) => value != null);
-  return call(given.length ? `${path}?${new URLSearchParams(given)}` : path);
+  return call(given.length ? `${path}?${new URLSearchParams(given)}` : path, { signal });
 }
 
 export const post = (path, body) =>

@@ -51,6 +51,12 @@ export const prose = (text) => (text ?? "").split("`").map((part, index) => (ind
 export const notice = (tone, text, action) => h("div", { class: `notice ${tone}` }, h("div", {}, text), action);
 export const empty = (title, ...hint) => h("div", { class: "empty" }, h("strong", {}, title), hint);
 export const spacer = () => h("span", { class: "spacer" });
+export const button = (label, onclick, kind) => h("button", { type: "button", class: kind, onclick }, label);
+export const actions = (...buttons) => h("div", { class: "actions" }, buttons);
+export const breadcrumb = (href, label) => h("a", { class: "breadcrumb", href }, `‹ ${label}`);
+/** `entries` are [label, href, isCurrent]. */
+export const tabs = (entries) =>
+  h("div", { class: "tabs" }, entries.map(([label, href, isCurrent]) => h("a", { href, "aria-current": isCurrent && "page" }, label)));
 export const meter = (tone, fraction) =>
   h("span", { class: `meter ${tone}` }, h("i", { style: { width: `${Math.min(fraction, 1) * 100}%` } }));
 
@@ -61,26 +67,41 @@ export const card = (title, extras, ...content) =>
   h("section", { class: "card" }, h("header", {}, h("h2", {}, title), spacer(), extras), content);
 
 export const tiles = (...entries) =>
-  h("div", { class: "tiles" }, entries.map(([label, value, tone]) =>
-    h("div", { class: `card tile ${tone || ""}` }, h("span", {}, label), h("strong", {}, value))));
+  h("div", { class: "card tiles" }, entries.map(([label, value, tone]) =>
+    h("div", { class: `tile ${tone || ""}` }, h("span", {}, label), h("strong", {}, value))));
 
 const MAX_ROWS = 500;
 
-/** `columns` are [title, cell(row), CSS class]. `id(row)` keeps a focused button from moving to another row's data. */
-export function table(columns, rows, { otherwise, id, rowClass } = {}) {
+function columnHeader([title, , kind, key], view) {
+  const descending = view?.state.sort === title ? view.state.descending : null;
+  const sort = () => view.set({ sort: title, descending: !descending }, { reload: false });
+  return h("th", { class: kind, scope: "col", "aria-sort": descending != null && (descending ? "descending" : "ascending") },
+    key ? button(title, sort, "link") : title);
+}
+
+function sorted(rows, columns, view) {
+  const key = columns.find(([title]) => title === view?.state.sort)?.[3];
+  if (!key) return rows;
+  const direction = view.state.descending ? -1 : 1;
+  return rows.toSorted((one, other) => direction * ((key(one) > key(other)) - (key(one) < key(other))));
+}
+
+/** `columns` are [title, cell(row), CSS class, sortKey(row)]; sorting needs `view`. `id(row)` keeps a focused button
+ *  from moving to another row's data. */
+export function table(columns, rows, { otherwise, id, rowClass, onclick, view } = {}) {
   if (!rows.length) return otherwise;
   return h("div", { class: "scroll" },
     h("table", {},
-      h("thead", {}, h("tr", {}, columns.map(([title, , kind]) => h("th", { class: kind, scope: "col" }, title)))),
-      h("tbody", {}, rows.slice(0, MAX_ROWS).map((row) =>
-        h("tr", { "data-id": id?.(row), class: rowClass?.(row) },
+      h("thead", {}, h("tr", {}, columns.map((column) => columnHeader(column, view)))),
+      h("tbody", {}, sorted(rows, columns, view).slice(0, MAX_ROWS).map((row) =>
+        h("tr", { "data-id": id?.(row), class: rowClass?.(row), onclick: onclick && (() => onclick(row)) },
           columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row))))))),
     rows.length > MAX_ROWS && empty(`Showing the first ${MAX_ROWS} of ${rows.length.toLocaleString("en")}`));
 }
 
 export const filterBox = (view, label) =>
   h("input", {
-    type: "search", placeholder: `${label}  ( / )`, "aria-label": label,
+    type: "search", placeholder: `${label}  ( / )`, "aria-label": label, value: view.state.filter,
     oninput: (event) => view.set({ filter: event.target.value.toLowerCase() }, { reload: false }),
   });
 
@@ -97,23 +118,27 @@ export function openDialog(className, ...content) {
   return dialog;
 }
 
-/** Ask before a change. `run` returns the text of the confirmation; if it fails, the dialog stays and shows why. */
-export function confirmAction(view, { title, body, action, tone = "accent", run }) {
+/** Ask before a change. `run` gets the form's values and returns the text of the confirmation. If it fails, the dialog
+ *  stays and shows why. Returns the form. */
+export function confirmAction(view, { title, body, action, tone = "accent", wide, run, onfailure }) {
   const failure = h("div", { class: "notice critical", role: "alert", hidden: true });
-  const submit = h("button", { class: `primary ${tone}` }, action);
+  const submit = h("button", { name: "confirm", class: `primary ${tone}` }, action);
   async function onsubmit(event) {
     event.preventDefault();
     submit.disabled = true;
     try {
-      toast(await run());
+      toast(await run(Object.fromEntries(new FormData(form))));
       dialog.close();
     } catch (error) {
       Object.assign(failure, { hidden: false, textContent: error.message });
+      submit.disabled = false;
+      onfailure?.();
+      failure.scrollIntoView({ block: "center" });
     }
-    submit.disabled = false;
     view.set({});
   }
   const cancel = h("button", { type: "button", onclick: () => dialog.close() }, "Cancel");
-  const dialog = openDialog("", h("h2", {}, title),
-    h("form", { class: "stack", onsubmit }, body, failure, h("div", { class: "row" }, spacer(), cancel, submit)));
+  const form = h("form", { class: "stack", onsubmit }, body, failure, h("footer", { class: "row" }, spacer(), cancel, submit));
+  const dialog = openDialog(wide && "wide", h("h2", {}, title), form);
+  return form;
 }

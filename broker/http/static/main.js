@@ -1,11 +1,13 @@
 // Routing, polling and keyboard shortcuts.
 //
-// A page is { title, load(state), render(data, view) }. `load` is called again every two seconds. `view.state` holds
+// A page is { title, load(state, view), render(data, view) }. `load` is called every two seconds. `view.state` holds
 // what the user has chosen on the page, starting with the route's parameters, and `view.set` changes it.
+// `view.signal` is aborted when the user leaves.
 
 import { empty, h, update } from "./dom.js";
 import { groupPage, groupsPage } from "./groups.js";
 import { overviewPage } from "./overview.js";
+import { securityPage } from "./security.js";
 import { topicPage, topicsPage } from "./topics.js";
 import { transactionsPage } from "./transactions.js";
 
@@ -13,10 +15,11 @@ const REFRESH_MS = 2000;
 const ROUTES = [
   [/^\/?$/, overviewPage],
   [/^\/topics$/, topicsPage],
-  [/^\/topics\/(?<topic>[^/]+)(\/(?<tab>messages|partitions|segments|why|settings))?$/, topicPage],
+  [/^\/topics\/(?<topic>[^/]+)(\/(?<tab>messages|partitions|consumers|segments|why|settings))?$/, topicPage],
   [/^\/groups$/, groupsPage],
   [/^\/groups\/(?<group>[^/]+)$/, groupPage],
   [/^\/transactions$/, transactionsPage],
+  [/^\/security(\/(?<tab>users|acls|quotas))?$/, securityPage],
 ];
 const notFoundPage = {
   title: () => "Not found",
@@ -29,13 +32,13 @@ const errorBox = document.getElementById("error");
 const pauseButton = document.getElementById("pause");
 let paused = false;
 let latestLoad = 0;
-let timer, page, view, data;
+let timer, page, view, data, visit;
 
 async function refresh() {
   clearTimeout(timer);
   const thisLoad = ++latestLoad;
   const started = performance.now();
-  const [result] = await Promise.allSettled([page.load(view.state)]);
+  const [result] = await Promise.allSettled([page.load(view.state, view)]);
   if (thisLoad !== latestLoad) return;
   errorBox.hidden = result.status === "fulfilled";
   if (errorBox.hidden) {
@@ -63,12 +66,16 @@ function navigate() {
   }
   const samePage = page === found && view.state.topic === state.topic && view.state.group === state.group;
   page = found;
+  visit?.abort();
+  visit = new AbortController();
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   view = {
     state,
+    signal: visit.signal,
     set(changes, { reload = true } = {}) {
       Object.assign(state, changes);
       if (reload) refresh();
-      else update(main, page.render(data, view));
+      else if (data) update(main, page.render(data, view));
     },
   };
   document.title = `${page.title(state)} · sealog`;

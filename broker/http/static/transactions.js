@@ -23,6 +23,7 @@ function abortButton(view, one, label) {
   const onclick = () => confirmAction(view, {
     title: `Abort the transaction of ${one.transactional_id}?`, action: "Abort transaction", tone: "critical",
     body: [
+      !one.is_stuck && notice("neutral", "This transaction is younger than transaction_stuck_ms. Its producer is probably still at work."),
       h("p", {}, `Its records in ${plural(one.partitions.length, "partition")} are discarded and its producer is fenced. This cannot be undone.`),
       one.member_of && notice("warning", `This aborts all producers of batch ${one.member_of.batch} of sink ${one.member_of.sink}.`),
       notice("warning", "An application that commits later without rewriting the records, such as Flink after a checkpoint, loses them."),
@@ -32,6 +33,7 @@ function abortButton(view, one, label) {
       return `The transaction of ${one.transactional_id} was aborted.`;
     },
   });
+  if (!one.is_stuck) return h("button", { class: "link", onclick, title: "End this transaction early", "data-id": one.sequence }, "⋯");
   return h("button", { class: "danger", onclick, "data-id": one.sequence }, label);
 }
 
@@ -40,7 +42,11 @@ function blocker(blocked, now, view) {
   const held = blocked.reduce((sum, at) => sum + at.high_watermark - at.last_stable_offset, 0);
   const shown = blocked.slice(0, 6).map((at) => `partition ${at.partition} at offset ${count(at.last_stable_offset)}`);
   const where = `Consumers wait in ${shown.join(", ")}${blocked.length > 6 ? ` and ${blocked.length - 6} more` : ""}.`;
-  if (!one) return notice("neutral", `A transaction of producer ${producer} is being decided. ${where}`);
+  if (!one) return notice("neutral", `A transaction of producer ${producer} is being decided, or you may not see it. ${where}`);
+  if (!one.is_stuck) {
+    return notice("neutral", `${one.transactional_id} has had a transaction open for ${duration(now - one.started_ms)}, which does not count ` +
+      `as stuck. It times out ${timeout(one, now)}. ${where}`);
+  }
   return notice("warning", [
     h("p", {}, h("strong", {}, `${one.transactional_id} holds back ${plural(held, "record")}. `),
       `Its transaction (producer ${one.producer_id}, epoch ${one.producer_epoch}) has been open for ${duration(now - one.started_ms)} `,
@@ -69,7 +75,7 @@ export function diagnosis(found, view) {
 
 function timeline({ open, finished, now_ms: now }, windowMs) {
   const bars = [
-    ...open.map((one) => ({ ...one, finished_ms: now, tone: "warning", outcome: "open" })),
+    ...open.map((one) => ({ ...one, finished_ms: now, tone: one.is_stuck ? "warning" : "second", outcome: "open" })),
     ...finished.filter((one) => one.finished_ms > now - windowMs).map((one) =>
       ({ ...one, tone: one.abort_cause ? "critical" : "good", outcome: one.abort_cause ? `aborted (${one.abort_cause})` : "committed" })),
   ];
@@ -98,7 +104,7 @@ function timeline({ open, finished, now_ms: now }, windowMs) {
 const openTable = ({ open, now_ms: now }, view) =>
   table([
     ["Transactional id", (one) => h("strong", {}, one.transactional_id), "clip"],
-    ["State", (one) => badge(one.state === "open" ? "warning" : "accent", one.state)],
+    ["State", (one) => [badge("second", one.state), " ", one.is_stuck && badge("warning", "stuck")]],
     ["Partitions", (one) => topicsOf(one).map(([topic, all]) =>
       [h("a", { href: topicLink(topic, "why") }, topic), muted(` ${all.map(([, index]) => index).join(", ")} `)]), "fill"],
     ["Producer", (one) => [one.producer_id, muted(` epoch ${one.producer_epoch}`)]],
@@ -138,7 +144,7 @@ export const transactionsPage = {
         h("div", { class: "body stack" },
           !why ? notice("good", "No open transaction has written to a topic, so none blocks a consumer.")
             : why.failure ? notice("critical", why.failure.message) : diagnosis(why, view))),
-      card("Timeline", [legend("good", "Committed"), legend("critical", "Aborted"), legend("warning", "Open"),
+      card("Timeline", [legend("good", "Committed"), legend("critical", "Aborted"), legend("second", "Open"), legend("warning", "Stuck"),
         select("Period", Object.keys(WINDOWS), period, (chosen) => view.set({ period: chosen }, { reload: false }))],
       timeline(transactions, WINDOWS[period])),
       card(["Open transactions ", muted(count(transactions.open_count))], null, openTable(transactions, view)),

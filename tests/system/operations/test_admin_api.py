@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
+import math
 import socket
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from functools import partial
+from pathlib import Path
 from urllib.parse import quote, urlsplit
 
 import pytest
@@ -18,6 +22,7 @@ from broker.cli.connect import split_servers
 from broker.http.catalog import METRICS
 from broker.http.server import MAX_CONNECTIONS
 from tests.support.broker_process import free_port
+from tests.support.schema_registry import avro_record, record_schema, register, stub_registry
 from tests.system.cluster.harness.brokers import STABLE_LEADERS
 from tests.system.operations.site import Site, http, single_broker, three_nodes, until
 from wire.admin.multi_producer import Enlist, Member
@@ -30,7 +35,7 @@ pytestmark = pytest.mark.xdist_group("admin-api")  # one broker and one cluster 
 @pytest.fixture(scope="module", params=["single broker", "three nodes"])
 def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
     start = single_broker if request.param == "single broker" else three_nodes
-    config = STABLE_LEADERS + 'admin_allowed_hosts = ["Console.example"]'
+    config = STABLE_LEADERS + 'transaction_stuck_ms = 1\nadmin_allowed_hosts = ["Console.example"]'
     with start(tmp_path_factory.mktemp("site"), config) as (running, _):
         yield running
 
@@ -76,7 +81,7 @@ def test_a_stuck_consumer_is_explained_and_freed(site: Site) -> None:
     assert site.cli("topic", "consume", topic).output == "plain\nkept\n"
 
     site.commit_offset("stuck", topic, 3)
-    (progress,) = site.api("group?name=stuck")["partitions"]
+    progress, _ = site.api("group?name=stuck")["partitions"]
     assert (progress["lag"], progress["blocked"]) == (2, True)
     assert site.metric(f"sealog_topic_unstable_offsets{{topic={topic}}}") == 2
     assert site.metric("sealog_transaction_oldest_open_age_seconds") > 0
@@ -168,7 +173,7 @@ def test_a_group_shows_members_and_lag_and_can_be_moved(site: Site, protocol: st
         assert [(one["client_id"], one["partitions"]) for one in detail["members"]] == [
             ("worker", [[topic, 0], [topic, 1]])
         ]
-        assert [(one["lag"], one["blocked"]) for one in detail["partitions"]] == [(6, False), (None, False)]
+        assert [(one["lag"], one["blocked"]) for one in detail["partitions"]] == [(6, False), (0, False)]
         listed = [
             (one["type"], one["members"], one["lag"]) for one in site.api("groups") if one["name"] == group
         ]
@@ -182,6 +187,74 @@ def test_a_group_shows_members_and_lag_and_can_be_moved(site: Site, protocol: st
         assert f"total lag {lag}." in site.cli("group", "describe", group).output
     assert site.cli("group", "delete", group, "--yes").exit_code == 0
     assert group not in site.cli("group", "list").output
+
+
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_a_group_that_has_never_committed_lags_by_all_records(site: Site, protocol: str) -> None:
+    topic, group = site.new_topic(), f"new-{protocol}"
+    site.write(site.producer(), topic, [b"x"] * 20_000)
+    settings = {
+        "group.id": group,
+        "group.protocol": protocol,
+        "enable.auto.commit": False,
+        "auto.offset.reset": "earliest",
+    }
+    with closing(Consumer({"bootstrap.servers": site.bootstrap, **settings})) as consumer:
+        consumer.subscribe([topic])
+        until(lambda: consumer.poll(0.1), "a record")
+        assert site.api(f"group?name={group}")["summary"]["lag"] == 20_000
+        assert site.metric(f"sealog_consumer_group_lag{{group={group},topic={topic}}}") == 20_000
+    until(lambda: "total lag unknown" in site.cli("group", "describe", group).output, "the member to leave")
+
+
+def test_offsets_are_previewed_and_then_moved(site: Site) -> None:
+    topic, producer = site.new_topic(2), site.producer()
+    for partition, day in itertools.product(range(2), range(1, 6)):
+        site.write(producer, topic, [b"x"], partition, timestamp=int(time.time() - (6 - day) * 86_400) * 1000)
+    site.commit_offset("moved", topic, 1)
+
+    def committed() -> list[int | None]:
+        return [one["committed_offset"] for one in site.api("group?name=moved")["partitions"]]
+
+    stale = site.api("group/seek?name=moved&to=end")
+    for words, exit_code, expected in (
+        ("--to end --dry-run", 0, [1, None]),
+        ("--to 4 -p 1", 0, [1, 4]),
+        ("--to +2", 0, [3, 5]),
+        ("--to -4", 0, [0, 1]),
+        ("--to 60h", 0, [3, 3]),
+        ("--to 6", 1, [3, 3]),
+        ("--to 0 -p 2", 1, [3, 3]),
+        ("--to soon", 1, [3, 3]),
+    ):
+        result = site.cli("group", "seek", "moved", "--yes", *words.split())
+        assert (result.exit_code, committed()) == (exit_code, expected), result.output
+    assert http(f"{site.url}/api/v1/group/offsets", {"name": "moved", "moves": stale})[0] == 409
+    for words, starts in (("end --dry-run", [0, 0]), ("50", [0, 0]), ("4 -p 1", [0, 4]), ("60h", [3, 4])):
+        site.cli("topic", "delete-records", topic, "--yes", "--before", *words.split())
+        assert [one["log_start_offset"] for one in site.api(f"topics/{topic}")["partitions"]] == starts
+
+
+def test_an_avro_record_is_found_by_its_key_and_skipped(site: Site) -> None:
+    topic, producer, schema = site.new_topic(3), site.producer("skipped"), record_schema("Order", total="int")
+    with stub_registry() as registry:
+        schema_id, decoding = register(registry.url, "orders", schema), ("--schema-registry", registry.url)
+        for total, key in enumerate((b"aborted", b"bad", b"good", b"last")):
+            producer.begin_transaction()
+            site.write(producer, topic, [avro_record(schema_id, schema, {"total": total})], 2, key=key)
+            (producer.commit_transaction if total else producer.abort_transaction)()
+        found = json.loads(site.cli("topic", "search", topic, "--key", "bad", "--json", *decoding).stdout)
+        assert (found["partition"], found["offset"], found["value"]) == (2, 1, {"total": 1})
+        assert site.cli("topic", "consume", topic, "-n", "1", *decoding).output == '{"total": 1}\n'
+        missed = site.cli("topic", "search", topic, "--text", "total")
+        assert (missed.exit_code, "give --schema-registry" in missed.stderr) == (1, True)
+        site.commit_offset("poisoned", topic, 0, 2)
+        skip = partial(site.cli, "group", "skip", "poisoned", "-t", topic, "-p", "2", "--yes", *decoding)
+        assert '"total": 1' in skip().output
+        assert "has passed offset 1" in skip("-o", "1").output
+        assert "no record at offset 9" in skip("-o", "9").output
+        assert "also skips the 1 offset before" in skip("-o", "3").output
+        assert "no record left" in skip().output
 
 
 def test_a_topic_is_managed_written_and_read_from_the_command_line(site: Site) -> None:
@@ -245,10 +318,17 @@ def test_segments_are_split_sealed_and_merged(site: Site) -> None:
         (f"topics/{'x' * 300}", None, 400),
         ("topics/absent/split", {"at": []}, 400),
         ("topics/absent/seal", {"partition": 0}, 404),
+        ("topics", {"name": "no spaces"}, 400),
+        ("topics/absent/delete", {}, 404),
+        ("topics/absent/delete-records", {"0": -1}, 400),
+        ("topics/absent/messages", {"value": "x"}, 404),
+        ("group/skip?name=absent&topic=t&partition=0", None, 404),
+        ("users/delete", {"name": "absent"}, 404),
+        ("quotas", {"entity": {"user": "a"}, "limits": {"speed": 1}}, 400),
         ("group", None, 400),
         ("group?name=absent", None, 404),
         ("transactions/abort", b"{", 400),
-        ("transactions/abort", b" " * 70_000, 413),
+        ("transactions/abort", b" " * 300_000, 413),
         ("transactions/abort", {"transactional_id": "absent"}, 409),
         ("transactions/abort", None, 405),
         ("../../static/..%2fserver.py", None, 404),
@@ -288,3 +368,22 @@ def test_a_scrape_has_exactly_the_documented_metrics(site: Site) -> None:
     assert types == {f"sealog_{name}": metric.type for name, metric in METRICS.items()}
     assert site.metric("sealog_controller") == 1
     assert site.metric("sealog_internal_errors_total") == 0
+
+
+def test_lag_is_marked_as_incomplete_while_a_partition_has_no_leader(tmp_path: Path) -> None:
+    with three_nodes(tmp_path, STABLE_LEADERS) as (site, brokers):
+        for node in range(3):
+            site.api("topics", {"name": f"t{node}", "partitions": 1, "replication_factor": 1})
+            site.write(site.producer(), f"t{node}", [b"x"] * 100)
+            site.commit_offset("g", f"t{node}", 0)
+        assert "total lag 300." in site.cli("group", "describe", "g").output
+        leaders = [site.api(f"topics/t{node}")["partitions"][0]["leader"] for node in range(3)]
+        brokers.kill(leaders[0])
+        site = Site(site.bootstrap, [url for node, url in enumerate(site.urls) if node != leaders[0]])
+        summary = site.api("group?name=g")["summary"]
+        assert (summary["lag"], summary["lag_is_complete"]) == (300 - 100 * leaders.count(leaders[0]), False)
+        assert "(incomplete)" in site.cli("group", "describe", "g").output
+        until(
+            lambda: math.isnan(site.metric("sealog_consumer_group_lag{group=g,topic=t0}")), "an unknown lag"
+        )
+        assert "was not searched" in site.cli("topic", "search", "t0").output

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from playwright.sync_api import Page, expect
 
+from tests.support.schema_registry import avro_record, record_schema, register, stub_registry
 from tests.system.operations.browser import chromium_page
 from tests.system.operations.site import Site, single_broker
 
@@ -17,8 +19,19 @@ HOSTILE = '<img src=x onerror="document.title=`hacked`"><script>document.title=`
 
 
 @pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
-    with single_broker(tmp_path_factory.mktemp("console")) as (running, _):
+def registry_url() -> Iterator[str]:
+    with stub_registry() as registry:
+        yield registry.url
+
+
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory, registry_url: str) -> Iterator[Site]:
+    config = f"""
+        transaction_stuck_ms = 1
+        schema_registry.url = "{registry_url}"
+        security = {{authorization = true, super_users = ["User:ANONYMOUS"]}}
+    """
+    with single_broker(tmp_path_factory.mktemp("console"), config) as (running, _):
         yield running
 
 
@@ -95,6 +108,8 @@ def test_messages_are_paged(site: Site, page: Page) -> None:
     topic = site.new_topic(2)
     site.write(site.producer(), topic, [b"record %d." % number for number in range(120)], partition=1)
     page.goto(f"{site.url}/#/topics/{topic}")
+    expect(page.locator("tbody tr").first).to_contain_text("record 119.")
+    page.get_by_label("Partition").select_option("0")
     expect(page.locator("main")).to_contain_text("This partition is empty")
     page.get_by_label("Partition").select_option("1")
     for button, newest in (("Older", 69), ("Oldest", 49), ("Newer", 99), ("Follow newest", 119)):
@@ -103,6 +118,134 @@ def test_messages_are_paged(site: Site, page: Page) -> None:
     for tab, text in (("Partitions", "High watermark"), ("Settings", "retention.ms")):
         page.get_by_role("link", name=tab).click()
         expect(page.locator("table")).to_contain_text(text)
+
+
+def fill_in(page: Page, button: str, values: dict[str, str] | None = None) -> None:
+    """Open a dialog, and set its fields by their names."""
+    page.get_by_role("button", name=button, exact=True).first.click()
+    for name, value in (values or {}).items():
+        control = page.locator(f'dialog [name="{name}"]')
+        match control.evaluate("one => one.type"):
+            case "select-one":
+                control.select_option(value)
+            case "checkbox":
+                control.check()
+            case _:
+                control.fill(value)
+
+
+def submit(
+    page: Page, button: str, values: dict[str, str] | None = None, *, preview: str = "", error: str = ""
+) -> None:
+    """Fill in a dialog and confirm it."""
+    fill_in(page, button, values)
+    expect(page.get_by_role("dialog")).to_contain_text(preview)
+    page.locator('dialog [name="confirm"]').click()
+    if error:
+        expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text(error)
+        page.keyboard.press("Escape")
+    expect(page.locator("dialog")).to_have_count(0)
+
+
+def test_an_avro_record_is_found_by_its_key_and_a_group_is_moved(
+    site: Site, page: Page, registry_url: str
+) -> None:
+    topic, schema = site.new_topic(3), record_schema("Order", note="string")
+    schema_id, producer = register(registry_url, topic, schema), site.producer()
+    for number in range(9):
+        value = avro_record(schema_id, schema, {"note": f"{HOSTILE} {'x' * 20_000} end {number}"})
+        site.write(producer, topic, [value], number % 3, key=f"order-{number}")
+    site.commit_offset("billing", topic, 0, 2)
+
+    def committed() -> list[int | None]:
+        return [one["committed_offset"] for one in site.api("group?name=billing")["partitions"]]
+
+    page.goto(f"{site.url}/#/topics/{topic}")
+    page.get_by_label("Key").fill("order-5")
+    page.keyboard.press("Enter")
+    expect(page.locator("main")).to_contain_text("1 record found · Finished: 9 of 9 offsets")
+    page.locator("tbody tr").click()
+    expect(page.get_by_role("dialog")).to_contain_text('end 5"')
+    assert page.locator("dialog img").count() == 0
+    submit(page, "Move a group past this record", preview="also skips the 1 offset")
+    assert committed() == [None, None, 2]
+    page.get_by_role("link", name="Consumers", exact=True).click()
+    page.get_by_role("link", name="billing").click()
+    submit(page, "Skip a record", preview="order-0")
+    submit(
+        page, "Reset offsets", {"partition": "2", "kind": "shift", "target": "-1"}, preview="reads 1 again"
+    )
+    assert committed() == [1, None, 1]
+    submit(page, "Reset offsets", {"kind": "time", "target": "2200-01-01T00:00"}, preview="skips 2")
+    assert committed() == [3, 3, 3]
+    submit(page, "Delete group")
+    assert "billing" not in [one["name"] for one in site.api("groups")]
+
+
+def test_a_search_is_stopped_and_continued(site: Site, page: Page) -> None:
+    topic = site.new_topic(2)
+    for partition in range(2):
+        site.write(site.producer(), topic, [b"hay", b"Needle"], partition)
+    page.goto(f"{site.url}/#/topics/{topic}")
+    page.route(re.compile(r"messages\?.*partition=1"), lambda _: None)  # This request is never answered.
+    page.get_by_label("Text").fill("needle")
+    page.keyboard.press("Enter")
+    expect(page.locator("main")).to_contain_text("1 record found · Searching: 2 of 4")
+    page.get_by_role("button", name="Stop").click()
+    expect(page.locator("main")).to_contain_text("Stopped: 2 of 4")
+    page.unroute_all(behavior="ignoreErrors")
+    page.get_by_role("button", name="Continue").click()
+    expect(page.locator("main")).to_contain_text("2 records found · Finished")
+    page.get_by_role("button", name="Clear").click()
+    expect(page.locator("tbody tr")).to_have_count(4)
+
+
+def test_a_topic_is_created_changed_and_deleted(site: Site, page: Page) -> None:
+    page.goto(f"{site.url}/#/topics")
+    submit(page, "Create topic", {"name": "made", "others": "segment.ms=soon"}, error="segment.ms")
+    submit(page, "Create topic", {"name": "made", "partitions": "2", "retention.ms": "3600000"})
+    page.get_by_role("link", name="made").click()
+    submit(page, "Produce record", {"key": "k", "value": "hello", "headers": "a=b"})
+    expect(page.locator("tbody")).to_contain_text("hello")
+    submit(page, "Delete records", {"kind": "end"}, preview="This deletes 1 offset")
+    expect(page.locator("main")).to_contain_text("No records here")
+    page.get_by_role("link", name="Partitions").click()
+    submit(page, "Add partitions", {"total": "5"})
+    expect(page.locator("tbody tr")).to_have_count(5)
+    page.get_by_role("link", name="Settings").click()
+    submit(page, "Edit", {"value": "7200000"})
+    expect(page.locator("tbody tr").first).to_contain_text("7200000 2 h")
+    submit(page, "Edit", {"restore": "on"})
+    expect(page.locator("tbody")).not_to_contain_text("set on topic")
+    submit(page, "Delete topic", {"name": "other"}, error="name is made")
+    submit(page, "Delete topic", {"name": "made"})
+    assert "made" not in [one["name"] for one in site.api("topics")]
+
+
+def test_users_acls_and_quotas_are_edited(site: Site, page: Page) -> None:
+    page.goto(f"{site.url}/#/security")
+    user = {"name": "ann", "password": "secret", "repeated": "secret"}
+    submit(page, "Create user", user)
+    submit(page, "Create user", user, error="exists already")
+    submit(page, "Change password", {"password": "new", "repeated": "new"})
+    page.get_by_role("link", name="Permissions").click()
+    submit(
+        page,
+        "Add ACLs",
+        {"principal": "ann", "resource": "GROUP", "name": "a-", "pattern": "PREFIXED", "READ": "on"},
+    )
+    assert "User:ann * ALLOW READ GROUP a- PREFIXED" in " ".join(site.cli("acl", "list").output.split())
+    page.get_by_role("link", name="Quotas").click()
+    submit(page, "Add quota", {"user": "ann", "client-id": "*", "producer_byte_rate": "1024"})
+    submit(page, "Edit", {"producer_byte_rate": "", "request_percentage": "12.5"})
+    assert site.api("quotas") == [
+        {"entity": {"user": "ann", "client-id": None}, "limits": {"request_percentage": 12.5}}
+    ]
+    for tab in ("Quotas", "ACLs", "Users"):
+        page.get_by_role("link", name=tab).click()
+        submit(page, "Delete")
+        expect(page.locator("tbody")).to_have_count(0)
+        assert site.api(tab.lower()) == []
 
 
 def test_a_tiered_topic_shows_which_offsets_are_remote(site: Site, page: Page) -> None:
@@ -131,6 +274,12 @@ def test_keyboard_themes_and_empty_and_error_states(tmp_path: Path, page: Page) 
         expect(page.locator("main")).to_contain_text("2 in total")
         expect(page.locator("tbody a")).to_have_text(["t2"])
         expect(page.get_by_label("Filter topics")).to_be_focused()
+        producer = site.producer("young")
+        producer.begin_transaction()
+        site.write(producer, "t1", [b"x"])
+        page.get_by_role("link", name="Transactions").click()
+        expect(page.locator("main")).to_contain_text("does not count as stuck")
+        expect(page.get_by_role("button", name="Abort")).to_have_count(0)
         background = "getComputedStyle(document.body).backgroundColor"
         light = page.evaluate(background)
         page.get_by_role("button", name="Theme").click()

@@ -122,7 +122,7 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
         assert node.http("/api/v1/topics/public/seal", reader, {"partition": 0})[0] == 403
         assert node.http("/api/v1/transactions/abort", reader, abort)[0] == 403
     assert [one["name"] for one in nodes[0].http("/api/v1/topics", reader)[1]] == ["public", "secret"]
-    assert "held" in nodes[0].cli("txn", "why", "public", fails=True)
+    assert "held" in nodes[0].cli("txn", "why", "public")
     assert "requires TLS: pass --command-config" in sealog(
         "topic", "list", "-b", nodes[0].bootstrap, fails=True
     )
@@ -134,6 +134,65 @@ def test_acls_apply_on_whichever_node_leads_and_changes_are_audited(nodes: list[
     change, result = [one for one in events if one.get("api") == "POST /api/v1/transactions/abort"][-2:]
     assert (change["principal"], result["response"]) == (f"User:{node.admin.username}", "done")
     assert "held" in change["request"]
+
+
+@pytest.mark.parametrize("number", range(3))
+def test_every_change_needs_its_permission_and_is_audited_without_secrets(
+    nodes: list[Node], number: int
+) -> None:
+    node, name = nodes[number], f"changed-{number}"
+    node.add_user(f"viewer-{number}", f"describe topic {name}", f"describe group {name}", "describe cluster")
+    viewer = basic(f"viewer-{number}")
+    until(lambda: node.http("/api/v1/users", viewer)[0] == 200, "the new user")
+    acl = {"principal": name, "host": "*", "permission": "ALLOW", "operation": "READ"}
+    acl |= {"resource": "TOPIC", "name": name, "pattern": "LITERAL"}
+    for path, body in (
+        ("topics", {"name": name, "partitions": 3}),
+        (f"topics/{name}/settings", {"retention.ms": "3600000"}),
+        *(
+            (f"topics/{name}/messages", {"key": "hunter2", "value": "hunter2", "partition": one})
+            for one in range(3)
+        ),
+        (
+            "group/offsets",
+            {"name": name, "moves": [{"topic": name, "partition": 0, "current": None, "offset": 1}]},
+        ),
+        ("group/delete", {"name": name}),
+        (f"topics/{name}/delete-records", {"0": 1, "1": 1, "2": 1}),
+        (f"topics/{name}/partitions", {"total": 4}),
+        (f"topics/{name}/delete", {}),
+        ("users", {"name": name, "password": "hunter2"}),
+        ("users/delete", {"name": name}),
+        ("acls", [acl]),
+        ("acls/delete", [acl]),
+        ("quotas", {"entity": {"user": name}, "limits": {"producer_byte_rate": 1000}}),
+    ):
+        for authorization, expected in ((viewer, 403), (node.as_admin, 200)):
+            status, answer = node.http(f"/api/v1/{path}", authorization, body)
+            assert status == expected, (path, answer)
+        events = [json.loads(line) for line in node.audit_log.read_text().splitlines()]
+        _, refused, _, done = [one for one in events if one.get("api") == f"POST /api/v1/{path}"][-4:]
+        assert ("authorization_failed" in refused["response"], done["response"]) == (True, "done")
+        if path == "topics":
+            until(
+                lambda: node.http(f"/api/v1/topics/{name}/spans", viewer)[1].get("unavailable") == [],
+                "leaders",
+            )
+            assert node.http(f"/api/v1/topics/{name}/messages?text=h", viewer)[0] == 403
+    assert node.http("/api/v1/users", node.as_admin, {"name": name, "pasword": "hunter2"})[0] == 400
+    assert node.http("/api/v1/acls/delete", node.as_admin, [acl | {"operation": "ANY"}])[0] == 400
+    assert not any("hunter2" in one.audit_log.read_text() for one in nodes)
+
+
+def test_records_and_offsets_that_the_command_writes_are_audited(nodes: list[Node]) -> None:
+    nodes[0].create_topics("manual")
+    nodes[0].cli("group", "seek", "manual", "-t", "manual", "--to", "end", "--yes")
+    nodes[0].cli("topic", "produce", "manual", stdin="hunter2\n")
+    lines = [line for node in nodes for line in node.audit_log.read_text().splitlines() if "manual" in line]
+    assert {"OffsetCommit", "Produce"} <= {
+        one["api"] for one in map(json.loads, lines) if one["event"] == "change"
+    }
+    assert "hunter2" not in "".join(lines)
 
 
 def test_metrics_name_only_what_the_caller_may_describe(nodes: list[Node]) -> None:

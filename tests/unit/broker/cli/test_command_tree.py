@@ -31,7 +31,7 @@ def run(line, stdin=None):
 @pytest.mark.parametrize("name", sorted(OPTIONS.keys() - {"serve"}))
 def test_every_command_takes_json_and_destructive_ones_ask_first(name):
     assert "--json" in OPTIONS[name]
-    if name.split()[-1] in ("delete", "remove", "abort", "commit", "seek"):
+    if name.split()[-1] in ("delete", "remove", "abort", "commit", "seek", "skip", "delete-records"):
         assert "--yes" in OPTIONS[name]
 
 

@@ -12,7 +12,7 @@ import pytest
 
 from broker.config.sources import ConfigError
 from broker.http import listener, metrics
-from broker.http.api import PREVIEW_BYTES, Payload, payload
+from broker.http.payloads import PREVIEW_BYTES, Payload, payload
 from broker.security.visibility import UNRESTRICTED
 from tests.support.sim.node import SimNode
 from wire.apis import ApiKey
