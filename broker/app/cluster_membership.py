@@ -20,6 +20,7 @@ from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.generations import Generations
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, PeerDirectory
 from broker.replicas.raft.peer_links import PeerLinks
@@ -47,6 +48,7 @@ class LocalNode(Protocol):
     """What the membership needs from the `ClusterNode`."""
 
     links: PeerLinks
+    losses: LossRecord
     rpc: RpcEndpoint
     leaderships: Leaderships
     metadata: MetadataGroup
@@ -109,7 +111,12 @@ class ClusterMembership:
         if not self.join.is_done:
             self._check_is_alone(self.join.bootstrap.founders)
         self.generations = Generations(
-            self.node_id, disk, scheduler, process_id, is_new=not self.join.is_done, on_stale=self._on_stale
+            self.node_id,
+            node.losses,
+            scheduler,
+            process_id,
+            is_new=not self.join.is_done,
+            on_stale=self._on_stale,
         )
         self.directory = PeerDirectory(
             node.rpc,

@@ -30,10 +30,10 @@ from broker.metadata.leaders import Leaders
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplicas
-from broker.replicas.integrity.durable_ends import DurableEnds, remove_durable_ends
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.peer_directory import Address
@@ -86,8 +86,9 @@ class ClusterNode:
         self.links = PeerLinks(env.node_id, env.network, scheduler, env.raft_config, stalls, self, process_id)
         self.received, self.received_beats = self.links.received, self.links.received_beats
         self.rpc = self.links.rpc
+        self.losses = LossRecord(env.disk, process_id)
         self.membership = ClusterMembership(env, self, process_id)
-        self.consensus = Consensus(env, self.links, self.membership, self)
+        self.consensus = Consensus(env, self.links, self.losses, self.membership, self)
         self.host = self.consensus.host
         self.metadata: MetadataGroup = self.consensus.metadata
         self.metadata_barrier = MetadataBarrier(
@@ -105,6 +106,7 @@ class ClusterNode:
             scheduler,
             self.host,
             self.consensus.hard_states,
+            self.losses,
             log_config=self.topics.log_config,
             events=self,
             fatal=env.fatal,
@@ -114,13 +116,6 @@ class ClusterNode:
             repairs_damage=env.may_rebuild,
         )
         self.topics.on_changed = self.replica_manager.changes.note
-        self._durable_ends = None
-        if env.peers:
-            remove_durable_ends(env.disk)
-        else:
-            self._durable_ends = DurableEnds(
-                env.disk, scheduler, self.replica_manager, self.metadata.log.replica
-            )
         self.view: RangesView = RangesView(
             self.membership, self.host, scheduler, self.topics, self.replica_manager, leaders
         )
@@ -373,17 +368,13 @@ class ClusterNode:
         self.leaderships.close()
         self._coordinators.close()
         self._controller_role.end()
-        # A replica that this process has not opened may still have unflushed writes of a killed one.
-        has_opened_all = self.has_started and self.replica_manager.is_intact
         self._maintenance.close()
         self.membership.directory.close()
         self.changes.close()
         self.tasks.close()
         self.host.close()
         self.replica_manager.close()
-        self.consensus.close(replicas_are_flushed=has_opened_all)
-        if self._durable_ends is not None:
-            self._durable_ends.close()
+        self.consensus.close()
 
 
 async def _then(work: Awaitable[None], done: Callable[[], object]) -> None:

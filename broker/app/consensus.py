@@ -12,9 +12,8 @@ from broker.app.environment import Environment
 from broker.app.lost_state import LostState
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.replicas.integrity.durable_ends import read_durable_ends
-from broker.replicas.raft.boot_id import mark_clean_stop, mark_suspect_after_reboot
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.metadata_log import MetadataLog
 from broker.replicas.raft.peer_links import PeerLinks
@@ -38,14 +37,19 @@ class Consensus:
     """The Raft state of one node. The constructor blocks, and raises like that of `ClusterNode`."""
 
     def __init__(
-        self, env: Environment, links: PeerLinks, membership: ClusterMembership, listener: MetadataListener
+        self,
+        env: Environment,
+        links: PeerLinks,
+        losses: LossRecord,
+        membership: ClusterMembership,
+        listener: MetadataListener,
     ) -> None:
         node_id, peers, disk, scheduler = env.node_id, env.peers, env.disk, env.scheduler
-        self._disk = disk
+        self._losses = losses
         self._membership = membership
         make_dir_durable(disk, "ranges")
         self.hard_states = HardStateTable(disk, scheduler, HARD_STATES, on_failed=env.fatal)
-        mark_suspect_after_reboot(disk, self.hard_states, env.boot_id)
+        losses.begin(self.hard_states, None if peers else scheduler)
         self.host = Host(
             node_id,
             replace(env.raft_config, detects_lost_entries=env.may_rebuild),
@@ -55,7 +59,7 @@ class Consensus:
             env.jitter,
             tick_ms=env.raft_config.heartbeat_ms / 4,
         )
-        self.lost_state = LostState(disk, self.hard_states, self.host, may_rebuild=env.may_rebuild)
+        self.lost_state = LostState(disk, losses, self.hard_states, self.host, may_rebuild=env.may_rebuild)
         self.refills = Refills(disk, scheduler, links.rpc)
         self.metadata = self.lost_state.open_metadata(
             partial(self._load_metadata, env, listener),
@@ -70,14 +74,7 @@ class Consensus:
             raise Fatal(f"the files in {METADATA_DIRECTORY} are missing although this node has ranges")
 
     def _load_metadata(self, env: Environment, listener: MetadataListener) -> MetadataGroup:
-        table = self.hard_states
-        metadata_log = MetadataLog(
-            env.node_id,
-            env.disk,
-            env.scheduler,
-            durable_ends=None if env.peers else read_durable_ends(env.disk).get(METADATA_GROUP),
-            has_all_writes=METADATA_GROUP in table and not table.state(METADATA_GROUP).suspect,
-        )
+        metadata_log = MetadataLog(env.node_id, env.disk, env.scheduler, self._losses.ends_of(METADATA_GROUP))
         return MetadataGroup(
             metadata_log,
             env.scheduler,
@@ -100,12 +97,11 @@ class Consensus:
         self._membership.joined(self.metadata.group)
         return True
 
-    def close(self, *, replicas_are_flushed: bool) -> None:
-        """Close and flush the metadata replica. Record a clean stop if nothing on this node is left unflushed."""
+    def close(self) -> None:
+        """Close and flush the metadata replica. Record a clean stop, so the ranges must be closed already."""
         self.metadata.close()
         try:
             self.metadata.log.close()
-            if replicas_are_flushed:
-                mark_clean_stop(self._disk, self.hard_states)
+            self._losses.close()
         except OSError as failure:
             log.error("cannot record the clean stop: %s", failure)

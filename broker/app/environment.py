@@ -37,8 +37,6 @@ class Environment:
     fatal: Callable[[Exception], None]
     """Called when the process has to stop."""
     raft_config: Config
-    boot_id: str
-    """The kernel's boot id, to detect that unflushed writes may have been lost."""
     remote_workers: Workers | None = None
     """Runs the jobs of tiered storage. None if no object store is configured."""
 

@@ -1,7 +1,7 @@
 """Marks a node's replicas for a rebuild when its data directory is wiped or stale, or its metadata is damaged.
 
-`RebuildDriver` does the rest. A node that lost its data directory does not know which replicas it had. The file
-`STATE_LOST` therefore stays until the node has caught up with the metadata, and every replica that is created before
+`RebuildDriver` does the rest. A node that lost its data directory does not know which replicas it had. Its
+`LossRecord` says so until the node has caught up with the metadata, and every replica that is created before
 then is marked too. See docs/raft.md, "Rebuilding lost state".
 """
 
@@ -10,10 +10,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
+from broker.metadata.data_directory import METADATA_DIRECTORY
 from broker.metadata.fatal import Fatal
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from raftish.host.host import Host
 from raftish.tasks import completion
@@ -30,13 +31,16 @@ class LostState:
         may_rebuild: The setting `repair_damaged_replicas`.
     """
 
-    def __init__(self, disk: Disk, hard_states: HardStateTable, host: Host, *, may_rebuild: bool) -> None:
+    def __init__(
+        self, disk: Disk, losses: LossRecord, hard_states: HardStateTable, host: Host, *, may_rebuild: bool
+    ) -> None:
         self._disk = disk
+        self._losses = losses
         self._hard_states = hard_states
         self._host = host
         self._may_rebuild = may_rebuild
         self._knows_its_replicas = False
-        if disk.exists(STATE_LOST):
+        if losses.content.has_lost_replicas:
             self._mark_replicas()
 
     def mark(self, reason: str) -> None:
@@ -51,9 +55,9 @@ class LostState:
                 "to rebuild this node from its peers"
             )
         log.error("This node has lost data and rebuilds its replicas from its peers: %s", reason)
-        if not self._knows_its_replicas and not self._disk.exists(STATE_LOST):
-            self._disk.open(STATE_LOST, create=True).close()
-            self._disk.flush_dir(STATE_LOST.rpartition("/")[0])
+        if not self._knows_its_replicas:
+            self._losses.content.has_lost_replicas = True
+            self._losses.store()
         self._mark_replicas()
 
     def _mark_replicas(self) -> None:
@@ -71,8 +75,8 @@ class LostState:
         if self._hard_states.marks_new_slots:
             self._hard_states.marks_new_slots = False
             await completion(self._hard_states.when_all_durable)
-            self._disk.remove(STATE_LOST)
-            self._disk.flush_dir(STATE_LOST.rpartition("/")[0])
+            self._losses.content.has_lost_replicas = False
+            self._losses.store()
 
     def open_metadata(self, load: Callable[[], MetadataGroup], *, has_peers: bool) -> MetadataGroup:
         """Load the metadata replica. If its files are damaged or missing, set them aside and start an empty one.

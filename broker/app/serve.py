@@ -35,7 +35,7 @@ from broker.metadata.data_directory import claim
 from broker.net.server import Server
 from raftish.core.config import Config
 from storage.io.clock import Periodic
-from storage.io.real_disk import RealDisk, boot_id
+from storage.io.real_disk import RealDisk
 from storage.io.real_file import RWF_NOWAIT
 from wire import native
 
@@ -171,7 +171,6 @@ class _Process:
             network.relay if network else NoPeers(),
             compaction,
             fatal=self._fatal,
-            boot_id=boot_id(),
             raft_config=Config(
                 election_timeout_ms=config.election_timeout_ms,
                 heartbeat_ms=config.election_timeout_ms / 8,

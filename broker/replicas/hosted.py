@@ -14,6 +14,7 @@ from raftish.host.group import Group
 from raftish.tasks import TaskScope
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
+from storage.segment.log_ends import LogEnds
 
 log = logging.getLogger("sealog")
 
@@ -36,7 +37,9 @@ TRANSITIONS: Final = {
 class HostedReplica:
     """A range's replica on this node. `number` is the id of its Raft group, and `on_change` gets it at every change."""
 
-    def __init__(self, number: int, record: RangeRecord, on_change: Callable[[int], None]) -> None:
+    def __init__(
+        self, number: int, record: RangeRecord, ends: LogEnds, on_change: Callable[[int], None]
+    ) -> None:
         self._on_change = on_change
         self.number = number
         self.record = record
@@ -49,11 +52,7 @@ class HostedReplica:
         self.deleter: SegmentDeleter | None = None
         self.damage: str | None = None
         """Why the replica's files must be rebuilt. It may still be serving."""
-        self.durable_ends: dict[int, int] = {}
-        """The flushed length of each unsealed segment, by id, from when the replica was last open.
-
-        Recovery reports damage below that length as corruption instead of truncating it as an incomplete write.
-        """
+        self.ends = ends
         self.repair: TaskScope | None = None
         """The running repair, if there is one."""
         self.snapshot_install: TaskScope | None = None

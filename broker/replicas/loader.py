@@ -176,6 +176,8 @@ class ReplicaLoader:
             reason = f"this node has room for {self._owner.max_replicas} replicas; raise ulimit -n or delete topics"
             self._on_created(hosted, None, OSError(errno.EMFILE, reason))
             return
+        if self._is_new(hosted) or self._hard_states.is_coming(group):
+            hosted.ends.clear()
         if record.parents:
             self._open_child(hosted)
             return
@@ -348,11 +350,8 @@ class ReplicaLoader:
             hooks=self._hooks(hosted),
             config=self._log_config(record),
             cache=self._owner.cache,
-            durable_ends=hosted.durable_ends,
-            has_all_writes=not self._hard_states.state(hosted.number).suspect,
             is_flushed=is_flushed,
         )
-        hosted.durable_ends = {}
         for tail in report.cuts:
             log.warning("%s: a torn tail of %d bytes was cut at %d", tail.path, tail.dropped, tail.position)
         return replica
@@ -490,6 +489,7 @@ class ReplicaLoader:
             if hosted.record.holds_shards
             else partial(self._events.on_progress, hosted.number),
             on_failed=failed,
+            ends=hosted.ends,
             disk_guard=self._owner.disk_guard,
             on_sealed=sealed,
             on_committed_in_term=self._events.on_change,

@@ -24,6 +24,7 @@ from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
 from broker.replicas.loader import CREATE_AGAIN_MS, ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.refill import Refills
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
@@ -63,6 +64,7 @@ class ReplicaManager:
         scheduler: Scheduler,
         host: Host,
         hard_states: HardStateTable,
+        losses: LossRecord,
         *,
         log_config: Callable[[RangeRecord], LogConfig],
         events: ReplicaEvents,
@@ -91,8 +93,6 @@ class ReplicaManager:
         """Called when a replica may have been added to `faulty`."""
         self.find_gap: Callable[[RangeRecord, RangeReplica], str | None] = lambda record, replica: None
         """Describes a replica's oldest records if they are gone although the known log start has not passed them."""
-        self.recorded_durable_ends: dict[int, dict[int, int]] = {}
-        """By Raft group: `HostedReplica.durable_ends` as an earlier process recorded them."""
         self.cache = SegmentCache()
         self.changes = RangeChanges()
         host.on_activity = self.changes.note
@@ -103,6 +103,7 @@ class ReplicaManager:
         self._scheduler = scheduler
         self._host = host
         self._hard_states = hard_states
+        self._losses = losses
         self._events = events
         self.refills = refills
         self._loader = ReplicaLoader(
@@ -183,8 +184,9 @@ class ReplicaManager:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
             self._hard_states.come_back(group, lsn)
-        hosted = self.hosted[group] = HostedReplica(group, record, self._on_replica_changed)
-        hosted.durable_ends = self.recorded_durable_ends.pop(group, {})
+        hosted = self.hosted[group] = HostedReplica(
+            group, record, self._losses.ends_of(group), self._on_replica_changed
+        )
         self._update_record(hosted, record, lsn)
         if group not in self.deleting:
             self._open_soon(group)
@@ -286,11 +288,6 @@ class ReplicaManager:
     # Opening.
 
     @property
-    def is_intact(self) -> bool:
-        """Whether every replica is open or being removed, and none has failed."""
-        return all(one.stage in (Stage.HERE, Stage.REMOVING) for one in self.hosted.values())
-
-    @property
     def leads_all(self) -> bool:
         """Whether this node has committed an entry as the leader of each of its ranges, except failed ones."""
         return all(
@@ -354,8 +351,6 @@ class ReplicaManager:
         if hosted.stage is Stage.HERE:
             hosted.move(Stage.FAILED)
         self._stop(hosted)
-        if hosted.replica is not None:
-            hosted.durable_ends = {one.segment_id: one.durable_end for one in hosted.replica.writer.unsealed}
         hosted.range = hosted.deleter = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
 
@@ -382,7 +377,7 @@ class ReplicaManager:
         self._hard_states.start_over(group)
         await completion(self._hard_states.when_all_durable)
         set_aside(self._disk, directory(group))
-        hosted.damage, hosted.durable_ends = None, {}
+        hosted.damage = None
         hosted.move(Stage.MAKING)
         self._open_soon(group)
 
@@ -450,6 +445,7 @@ class ReplicaManager:
                 self._fatal(error)
                 return
             self.hosted.pop(group, None)
+            self._losses.forget(group)
             self.changes.note(group)
             self._loader.on_replica_deleted()
             self._delete_files(group, FIRST_RETRY_MS)

@@ -100,8 +100,29 @@ class File(Protocol):
     def close(self) -> None: ...
 
 
+class SharedMemory(Protocol):
+    """Regions of memory that outlive a process, and that no fault of the disk affects. One may vanish as a whole."""
+
+    def read(self, key: int) -> bytes | None:
+        """Return the content of a region, or None if it is gone."""
+        ...
+
+    def extend(self, key: int, size_bytes: int) -> memoryview:
+        """Create a region or add to its end, and map the new bytes, which are zero. Raises OSError."""
+        ...
+
+    def remove(self, key: int) -> None: ...
+
+    def remove_abandoned(self) -> None:
+        """Remove the regions of this disk's earlier processes, and those of disks that no longer exist."""
+        ...
+
+
 class Disk(Protocol):
     """A tree of files below one root."""
+
+    @property
+    def memory(self) -> SharedMemory: ...
 
     def open(self, path: str, *, create: bool = False) -> File:
         """Open for reading and writing. With `create` the file must not exist yet (FileExistsError)."""

@@ -20,6 +20,7 @@ from storage.io.disk import File, FlushDone
 from storage.io.histogram import Histogram, stopwatch
 from storage.io.kernel_flush import KernelFlush, Unsupported
 from storage.io.real_file import RealFile, close_descriptor
+from storage.io.shared_memory import TmpfsMemory
 from storage.io.threads import CallSoonThreadsafe, Threads
 
 log = logging.getLogger(__name__)
@@ -77,6 +78,7 @@ class RealDisk:
         make: bool = True,
     ) -> None:
         self._root = os.fspath(root)
+        self.memory = TmpfsMemory(self._root)
         self._call_soon_threadsafe = call_soon_threadsafe
         self._threads = Threads("flush", flush_threads, call_soon_threadsafe)
         self._reads = Threads("read", READ_THREADS, call_soon_threadsafe)
@@ -286,15 +288,3 @@ class RealDisk:
         if self._spare is not None:
             os.close(self._spare)
             self._spare = None
-
-
-def boot_id() -> str:
-    """Identify the running kernel, whose page cache holds the unflushed writes.
-
-    Where the system has no boot id, every call returns a new value, so every start is treated as a power cut.
-    """
-    try:
-        with open("/proc/sys/kernel/random/boot_id", encoding="ascii") as file:
-            return file.read().strip()
-    except OSError:
-        return os.urandom(16).hex()

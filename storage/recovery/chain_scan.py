@@ -79,8 +79,6 @@ class ChainScan:
 
     before: tuple[Segment, ...] = ()
     """The ancestor segments that still exist."""
-    has_all_writes = False
-    """No power cut or I/O error can have lost a write, so only a killed process can have left an invalid tail."""
 
     def __init__(
         self,
@@ -239,10 +237,6 @@ class ChainScan:
                 f"{rest.reason}, but the entry at byte {rest.proof} was written after this position was durable",
             )
         found.ended = rest.ended
-        if self.has_all_writes and not (rest.ended or rest.is_prefix):
-            raise CorruptLog(
-                segment.path, rest.position, f"{rest.reason}, and no power cut can have torn this write"
-            )
         if rest.dropped and not rest.ended:
             found.torn = Cut(segment.path, rest.position, rest.dropped, segment.entries, rest.reason)
         segment.end = rest.position

@@ -21,7 +21,7 @@ from storage.io.clock import Scheduler
 from storage.io.disk import Disk, join
 from storage.log.replicated.compacted_names import generation_of, read_names
 from storage.log.replicated.entry_reader import read_roll
-from storage.log.replicated.install_snapshot import take_over
+from storage.log.replicated.install_snapshot import is_taking_over, take_over
 from storage.log.replicated.range_chain import Recovered
 from storage.log.replicated.replica import RangeReplica
 from storage.log.replicated.uncommitted import Rolled, Uncommitted
@@ -43,6 +43,7 @@ from storage.segment.format import (
     segment_name,
 )
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
+from storage.segment.log_ends import LogEnds
 from storage.segment.payloads import BadPayload, Roll, decode, decode_transaction_entry
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
@@ -51,8 +52,8 @@ from storage.segment.segment_file import Segment
 class ReplicaRecovery(ChainScan):
     """Scans a replica's segment chain."""
 
-    durable_ends: Mapping[int, int] = {}
-    """For each segment id, the file position up to which the owner knows it to be durable."""
+    ends = LogEnds()
+    """What the owner knows about the log. The scan only reads it."""
     commit_index = 0
     """The last index known to be committed, because it is in a sealed segment or covered by a checkpoint."""
 
@@ -134,7 +135,7 @@ class ReplicaRecovery(ChainScan):
             with closing(self._open(segment_id, readonly=True)) as segment:
                 scanner = Scanner(segment.file(), segment.header, HEADER_BLOCK_BYTES, segment.file_size)
                 has_claim = any(entry.durable for entry in scanner.all())
-            if segment.state == "SEALED" or has_claim or self.durable_ends.get(segment_id, 0):
+            if segment.state == "SEALED" or has_claim:
                 raise CorruptLog(
                     tail.path, tail.end, f"entries are missing here: {segment.path} was written to after them"
                 )
@@ -292,10 +293,8 @@ class ReplicaRecovery(ChainScan):
         """
         path = join(self.directory, segment_name(roll.child_id))
         is_absent = not self.disk.exists(path)
-        if self.durable_ends.get(roll.child_id, 0) or (is_absent and parent.ended):
+        if self.ends.durable_bytes(roll.child_id) or (is_absent and parent.ended):
             raise CorruptLog(path, 0, "the file is absent or without a header block, but was durable")
-        if is_absent and self.has_all_writes:
-            raise CorruptLog(path, 0, "the file is absent, and no power cut can have lost it")
 
     def _recreate_child(self, segment: Segment, roll: Roll, record: Uncommitted) -> None:
         """Recreate the child of a roll entry, or only its header block.
@@ -326,8 +325,6 @@ def open_replica(
     hooks: RangeHooks,
     config: LogConfig | None = None,
     cache: SegmentCache | None = None,
-    durable_ends: Mapping[int, int] | None = None,
-    has_all_writes: bool = False,
     is_flushed: bool = False,
 ) -> tuple[RangeReplica, RecoveryReport]:
     """Recover and open the replica of partitions `first` to `last`. Blocks on disk I/O.
@@ -335,9 +332,6 @@ def open_replica(
     An interrupted snapshot installation is completed first.
 
     Args:
-        durable_ends: For each segment id, the file position known to be durable.
-        has_all_writes: No power cut or I/O error can have lost a write to these files. An invalid tail is then
-            damage, unless a killed process can have left it.
         is_flushed: This process has just created and flushed the directory, so nothing is flushed again.
 
     Raises:
@@ -346,14 +340,16 @@ def open_replica(
     """
     config = config or LogConfig()
     cache = cache or SegmentCache()
-    take_over(disk, directory, config)
+    ends = hooks.ends or LogEnds()
+    if is_taking_over(disk, directory):
+        ends.clear()
+        take_over(disk, directory, config)
     identity = RangeIdentity(directory, topic_id, first, last)
     opening = ReplicaRecovery(disk, identity, config, cache, scheduler.now_ms())
     try:
-        opening.durable_ends = durable_ends or {}
-        opening.has_all_writes = has_all_writes
+        opening.ends = ends
         opening.scan_chain()
-        repair(opening, opening.durable_ends, is_flushed=is_flushed)
+        repair(opening, ends, is_flushed=is_flushed)
     except BaseException:
         opening.close()
         raise

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from storage.io.disk_guard import DiskGuard
+from storage.segment.log_ends import LogEnds
 from wire.errors import KafkaError
 
 
@@ -40,6 +41,8 @@ class RangeHooks(NamedTuple):
     """Limits the growth of the active segment."""
     on_committed_in_term: Callable[[], None] | None = None
     """Called when a leader has committed the first entry of its term."""
+    ends: LogEnds | None = None
+    """Verified by recovery, and then kept up to date by the writer."""
 
 
 class Appended(Struct, frozen=True, gc=False):

@@ -81,8 +81,6 @@ class Rest(NamedTuple):
     """The position of a later valid entry that records `position` as durable, or 0 if there is none."""
     claim: int
     """The highest durable watermark in any later valid entry."""
-    is_prefix: bool
-    """Whether the bytes can be the beginning of one entry, which is all that an interrupted write leaves."""
 
 
 class Scanner:
@@ -179,17 +177,7 @@ class Scanner:
         dropped = last_byte - self.position
         ended = self.ended or (dropped > 0 and self._is_torn_end_mark(dropped))
         reason = self.reason if dropped and not ended else ""
-        return Rest(self.position, dropped, reason, ended, proof, claim, self._is_prefix(dropped))
-
-    def _is_prefix(self, dropped: int) -> bool:
-        if dropped < GUARDED_BYTES:
-            return True
-        guarded = self._bytes(self.position, GUARDED_BYTES)
-        if not entry_is_valid(guarded, self._salt, self.position):
-            return False
-        size: int = ENTRY.unpack_from(guarded, 0)[3]
-        # A complete batch usually ends with a zero, its last record's header count, which `dropped` leaves out.
-        return dropped < ENTRY_HEADER_BYTES + size - 1
+        return Rest(self.position, dropped, reason, ended, proof, claim)
 
     def _is_torn_end_mark(self, dropped: int) -> bool:
         """Return whether the remaining bytes are a partially written end mark for this position."""

@@ -27,7 +27,7 @@ OFF_THE_LOOP = {
     *("start_flush", "start_flush_dir", "start_remove", "start_load"),
     *("pread_cached", "will_read", "append", "when_written", "is_behind"),
 }
-LOOK_UPS = {"open_readonly", "exists", "list", "size", "space", "close"}
+LOOK_UPS = {"open_readonly", "exists", "list", "size", "space", "close", "memory", "oldest_operations"}
 """These need no file content. They are not pinned."""
 PINNED = {
     SimDisk: ("open", "make_dir", "remove", "remove_dir", "rename", "link", "flush_dir"),
@@ -36,6 +36,7 @@ PINNED = {
 
 REPLACED = {"open", "pwritev", "rename"}
 INVENTORY = {
+    "raft/loss-record.*": {"pwritev"},
     "raft/hard-states": {"pwritev"},
     "raft/metadata/*.ckpt": {"remove"},
     "raft/metadata/*.seg": {"open", "allocate", "pwritev", "drain", "truncate"},
@@ -49,7 +50,6 @@ INVENTORY = {
     "ranges/*/log-starts.tmp": REPLACED,
 }
 """The allowed calls, by kind of file. No flush and no read that misses the page cache is among them."""
-BY_NODE_COUNT = {1: {"raft/durable-ends.new": REPLACED}, 3: {"raft/generations": {"pwritev"}}}
 
 
 @pytest.fixture(autouse=True)
@@ -167,7 +167,7 @@ def test_a_serving_node_makes_only_the_known_calls(nodes: int, monkeypatch: pyte
     assert response.responses[0].error_code is ErrorCode.none
     brokers.scheduler.advance(5_000)
 
-    allowed = INVENTORY | BY_NODE_COUNT[nodes]
+    allowed = INVENTORY
     new = {
         (kind, one)
         for kind, calls in inventory.calls.items()

@@ -24,6 +24,7 @@ EDGE = {
     "storage/io/kernel_flush.py",
     "storage/io/real_disk.py",
     "storage/io/real_file.py",
+    "storage/io/shared_memory.py",
     "storage/io/threads.py",
     "storage/io/write_behind.py",
     "storage/tiered/store.py",

@@ -47,13 +47,13 @@ from broker.metadata.cluster_view import range_name
 from broker.metadata.data_directory import (
     HARD_STATES,
     REMOVED,
-    STATE_LOST,
     ForeignDataDirectory,
     owner_of,
 )
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
+from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.raft.metadata_log import MetadataLog, encode_record
 from raftish.core import membership
@@ -273,10 +273,8 @@ class Recovery:
         before = self.found
         fenced_nodes.begin(disk)
         fenced_nodes.record_fenced_nodes(disk, self.plan.out, self._number)
-        if disk.exists(STATE_LOST):
-            # No peer is left to rebuild this node from, so what it has is accepted as it is.
-            disk.remove(STATE_LOST)
-            disk.flush_dir(STATE_LOST.rpartition("/")[0])
+        # No peer is left to rebuild this node from, so what it has is accepted as it is.
+        LossRecord(disk).accept_losses()
         self._write_hard_states(self.plan)
         for group in (*before.replicas, *before.replaced):
             self._make_sole_voter(group, before.ranges[group])

@@ -180,7 +180,7 @@ class ReplicaRepair:
                 await self._reopen(hosted)
             return False
         self._rebuilds.note_repair(f"its replica of range {hosted.name} from its peers: {hosted.damage}")
-        hosted.damage, hosted.durable_ends = None, {}
+        hosted.damage = None
         if not await self._reopen(hosted):
             return False
         log.warning("The replica of range %s has been rebuilt from its peers", hosted.name)

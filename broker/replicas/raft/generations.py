@@ -4,37 +4,26 @@ A data directory has a generation, which rises at every start and every `INTERVA
 replication. Heartbeats announce it once it is durable, and every node stores the highest generation that it has seen
 for each peer. A node is stale if a peer has seen a higher generation, from an earlier process, than the one that
 this process found on its disk.
-
-    file    two slots of 4096 bytes, written alternately; the valid one with the higher number is current
-    slot    crc32c u32 of the rest | size u32 | msgpack [number, generation, {node: [process id, generation]}]
+The numbers are part of the `LossRecord`.
 """
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
-from struct import Struct
 from typing import Final
-
-import msgpack
-from crc32c import crc32c
 
 from broker.metadata.fatal import Fatal
 from broker.peers.membership import GenerationReport
+from broker.replicas.raft.loss_record import INTERVAL_MS, LossRecord
 from storage.io.clock import Scheduler
-from storage.io.disk import Disk
 
-log = logging.getLogger("sealog")
-
-PATH: Final = "raft/generations"
-INTERVAL_MS: Final = 5_000
-_SLOT_BYTES: Final = 4096
-_HEAD: Final = Struct(">II")
+MAX_PEERS: Final = 220
+"""Their generations fit into one block of the record."""
 
 
 class Generations:
-    """This node's generation, and those of its peers. The constructor blocks for a flush and raises OSError.
+    """This node's generation, and those of its peers. Create it before `LossRecord.begin`.
 
     Args:
         process_id: A random number that identifies this process.
@@ -48,7 +37,7 @@ class Generations:
     def __init__(
         self,
         node_id: int,
-        disk: Disk,
+        record: LossRecord,
         scheduler: Scheduler,
         process_id: int,
         *,
@@ -57,7 +46,7 @@ class Generations:
     ) -> None:
         self.is_active = False
         self._node_id = node_id
-        self._disk = disk
+        self._loss_record = record
         self._scheduler = scheduler
         self._process_id = process_id
         self._is_new = is_new
@@ -65,73 +54,40 @@ class Generations:
         self._checked_by: set[int] = set()
         self._processes: dict[int, int] = {}
         """The process id in each peer's latest report."""
-        self._number = self._generation = 0
-        self._peers: dict[int, tuple[int, int]] = {}
+        self._found = record.content.generation
+        self._generation = self._found + 1
+        """The latest durable generation."""
+        self._peers = record.content.peers
         """(process id, generation) of each peer, in the order of their latest reports."""
-        self._peers_changed = self._is_flushing = False
+        self._peers_changed = False
         self._due_ms = scheduler.monotonic_ms() + INTERVAL_MS
         self._retry_ms = 0
-        is_missing = not disk.exists(PATH)
-        self._file = disk.open(PATH, create=is_missing)
-        if is_missing:
-            self._file.pwritev([bytes(2 * _SLOT_BYTES)], 0)
-        self._load()
-        self._found = self._generation
-        self._advance_now(self._found + 1)
-        disk.flush_dir(PATH.rpartition("/")[0])
-
-    def _load(self) -> None:
-        for position in (0, _SLOT_BYTES):
-            data = self._file.pread(_SLOT_BYTES, position).ljust(_SLOT_BYTES, b"\0")
-            crc, size = _HEAD.unpack_from(data)
-            if crc32c(data[4 : _HEAD.size + size]) == crc:
-                body = data[_HEAD.size : _HEAD.size + size]
-                number, generation, peers = msgpack.unpackb(body, strict_map_key=False, use_list=False)
-                if number > self._number:
-                    self._number, self._generation, self._peers = number, generation, peers
-
-    def _write(self, generation: int) -> int:
-        """Write the slot that is not current, and return its number."""
-        number = self._number + 1
-        while len(body := msgpack.packb([number, generation, self._peers])) > _SLOT_BYTES - _HEAD.size:
-            # A slot holds about 250 peers. The one that has been silent longest has probably been removed.
-            del self._peers[next(iter(self._peers))]
-        checked = len(body).to_bytes(4, "big") + body
-        self._file.pwritev([crc32c(checked).to_bytes(4, "big") + checked], number % 2 * _SLOT_BYTES)
-        return number
 
     def _advance_now(self, generation: int) -> None:
-        number = self._write(generation)
-        self._file.flush()
-        self._number, self._generation = number, generation
+        self._loss_record.content.generation = generation
+        self._loss_record.store()
+        self._generation = generation
 
     def tick(self) -> None:
         """Store this node's next generation if it is due, and those of its peers at once, in the background."""
         now_ms = self._scheduler.monotonic_ms()
         advances = self.is_active and now_ms >= self._due_ms
-        if self._is_flushing or now_ms < self._retry_ms or not (advances or self._peers_changed):
+        record = self._loss_record
+        if record.is_storing or now_ms < self._retry_ms or not (advances or self._peers_changed):
             return
-        generation = self._generation + advances
+        record.content.generation += advances
         self._peers_changed = False
         if advances:
             self.is_active, self._due_ms = False, now_ms + INTERVAL_MS
-        try:
-            number = self._write(generation)
-        except OSError as error:
-            self._flushed(self._number, self._generation, error)
-        else:
-            self._is_flushing = True
-            self._disk.start_flush(self._file, partial(self._flushed, number, generation))
+        record.start_store(partial(self._stored, record.content.generation))
 
-    def _flushed(self, number: int, generation: int, error: OSError | None) -> None:
-        self._is_flushing = False
-        if error is not None:
+    def _stored(self, generation: int, is_durable: bool) -> None:
+        if not is_durable:
             # The announced generation stays valid, so only the detection of stale copies is delayed.
-            log.warning("Cannot write %s: %s", PATH, error)
             self._peers_changed = True
             self._retry_ms = self._scheduler.monotonic_ms() + INTERVAL_MS
-        elif number > self._number:
-            self._number, self._generation = number, generation
+        elif generation == self._loss_record.content.generation:
+            self._generation = generation
 
     def report(self) -> GenerationReport:
         """Return the part of this node's heartbeat that its peers pass to `on_report`."""
@@ -181,6 +137,9 @@ class Generations:
         if report.current > generation and (is_same_process or report.found >= generation):
             self._peers[peer] = (report.process_id, report.current)
             self._peers_changed = True
+            if len(self._peers) > MAX_PEERS:
+                # The one that has been silent longest has probably been removed.
+                del self._peers[next(iter(self._peers))]
 
     def is_checked_by(self, peer: int) -> bool:
         """Whether this node may accept Raft messages from `peer`, which might otherwise know it to be stale."""

@@ -13,7 +13,7 @@ node that copies them. See docs/raft.md, "The metadata group".
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 from uuid import UUID
 
@@ -31,6 +31,7 @@ from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import open_replica
 from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, encode_header_block, segment_name
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeHooks
+from storage.segment.log_ends import LogEnds
 from storage.segment.numbering import NORMAL, EntryLike
 from storage.segment.payloads import Batch, decode, encode_batch
 from storage.segment.segment_file import Segment
@@ -115,18 +116,11 @@ class MetadataLog(RangeGroup):
     founders: Membership
     deleter: SegmentDeleter
 
-    def __init__(
-        self,
-        node_id: int,
-        disk: Disk,
-        scheduler: Scheduler,
-        *,
-        durable_ends: Mapping[int, int] | None = None,
-        has_all_writes: bool = False,
-    ) -> None:
+    def __init__(self, node_id: int, disk: Disk, scheduler: Scheduler, ends: LogEnds | None = None) -> None:
         """Open the log as `open_replica` does, or create it in an empty directory."""
         self.on_failed: Callable[[Exception], None] = lambda error: None
         self._disk = disk
+        self._ends = ends or LogEnds()
         self._scheduler = scheduler
         self._uncommitted: deque[EntryLike] = deque()
         """Kept in memory, so that applying them reads nothing."""
@@ -135,14 +129,14 @@ class MetadataLog(RangeGroup):
         """The sizes of the two kinds of entry that were committed since the last roll."""
         make_dir_durable(disk, METADATA_DIRECTORY)
         if all(name.endswith(TEMPORARY_SUFFIX) for name in disk.list(METADATA_DIRECTORY)):
+            self._ends.clear()  # The owner decides whether an empty log is a loss.
             header = encode_header_block(
                 METADATA_TOPIC_ID, 1, first=0, last=0, term=0, created_ms=0, parents=()
             )
             replace_file(disk, f"{METADATA_DIRECTORY}/{segment_name(1)}", header, TEMPORARY_SUFFIX)
-            durable_ends = None  # The owner decides whether an empty log is a loss.
-        super().__init__(node_id, self._open(durable_ends, has_all_writes))
+        super().__init__(node_id, self._open())
 
-    def _open(self, durable_ends: Mapping[int, int] | None, has_all_writes: bool) -> RangeReplica:
+    def _open(self) -> RangeReplica:
         replica, _ = open_replica(
             self._disk,
             self._scheduler,
@@ -150,10 +144,13 @@ class MetadataLog(RangeGroup):
             topic_id=METADATA_TOPIC_ID,
             first=0,
             last=0,
-            hooks=RangeHooks(self.next_segment_id, on_sealed=lambda *_: self._trim(), on_failed=self._failed),
+            hooks=RangeHooks(
+                self.next_segment_id,
+                on_sealed=lambda *_: self._trim(),
+                on_failed=self._failed,
+                ends=self._ends,
+            ),
             config=_CONFIG,
-            durable_ends=durable_ends,
-            has_all_writes=has_all_writes,
         )
         self.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
         return replica
@@ -163,7 +160,7 @@ class MetadataLog(RangeGroup):
 
     def reopen(self) -> None:
         """Open the files of a snapshot installation. Blocks. Raises CorruptLog or OSError."""
-        self.replica = self._open(None, True)
+        self.replica = self._open()
 
     def load(self) -> Image:
         """Return the store as of the last entry that is known to be committed. Raises like `replay`."""

@@ -121,8 +121,7 @@ class RangeGroup:
         return True
 
     def finish_writes(self) -> None:
-        if self.replica.writer.is_behind:
-            self.replica.active.file().drain()
+        self.replica.writer.finish_writes()
 
     def when_all_durable(self, callback: Done) -> None:
         self.replica.writer.when_all_durable(callback)

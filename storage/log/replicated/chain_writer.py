@@ -8,6 +8,7 @@ Invariants:
 - One flush round runs at a time and completes only when all of its files are durable.
 - An entry's durable watermark covers only data that is both durable and committed. Uncommitted data may be
   truncated, and a watermark beyond it would make recovery mistake the remains for damage.
+- `LogEnds` has the end of a write before anyone is told that it is written.
 - A failed write or flush is final (T4): the log rejects appends, but reads below the high watermarks still work.
 
 Everything runs on one thread. Callbacks are never run by the call that registers them, and must not raise.
@@ -45,6 +46,7 @@ from storage.segment.format import (
     encode_control_entry,
 )
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeHooks
+from storage.segment.log_ends import DURABLE, WRITTEN, LogEnds, log_position
 from storage.segment.numbering import NORMAL, EntryLike
 from storage.segment.payloads import Roll, is_batch
 from storage.segment.segment_file import Segment
@@ -126,6 +128,10 @@ class ChainWriter:
         self._sealer = Sealer(disk, scheduler, self._on_sealed, self.fail)
         self._checkpointer = checkpoint.Checkpointer(disk)
         self._follow_active()
+        self._ends = (hooks.ends or LogEnds()).words
+        self._ends[WRITTEN] = self._ends[DURABLE] = self._round_end = self._end
+        self._write_waiters: list[Outcome] | None = None
+        """Those who wait for the last write that went to a thread, or None once that has ended."""
         self._captured_index = 0
         if self._rolled and self._rolled[0].committed:
             scheduler.call_soon(self._resume_rolls)
@@ -221,6 +227,15 @@ class ChainWriter:
             buffers = [b"".join(buffers)]
         self.written_bytes += self._file.append(buffers, start)
         segment.end = position
+        if self._file.is_behind:
+            self._write_waiters = []
+            self._file.when_written(partial(self._written, self._base + position, self._write_waiters))
+        else:
+            self._ends[WRITTEN] = self._base + position
+
+    @property
+    def _end(self) -> int:
+        return self._base + self.chain.active.end
 
     def commit_to(self, index: int) -> tuple[int | None, dict[int, None]]:
         """Apply the entries up to `index` to the high watermarks and the transactions.
@@ -252,23 +267,35 @@ class ChainWriter:
     @property
     def is_behind(self) -> bool:
         """Whether written entries have yet to reach the page cache. Only the active segment can have any."""
-        return self.state == "OPEN" and self._file.is_behind
+        return self.state == "OPEN" and self._write_waiters is not None
 
     def when_caught_up(self, callbacks: list[Outcome]) -> None:
         """Call back when the entries written so far are in the page cache. Requires `is_behind`."""
+        assert self._write_waiters is not None
+        self._write_waiters += callbacks
 
-        def written(error: OSError | None) -> None:
-            if error is not None:
-                self.fail(error)
-            notify_all_callbacks(self._scheduler, callbacks, None if error is None else self.refusal())
+    def _written(self, end: int, waiters: list[Outcome], error: OSError | None) -> None:
+        if waiters is self._write_waiters:
+            self._write_waiters = None
+        if error is not None:
+            self.fail(error)
+        elif self.state == "OPEN":
+            # The log may have been rolled or truncated meanwhile.
+            self._ends[WRITTEN] = max(self._ends[WRITTEN], min(end, self._end))
+        notify_all_callbacks(self._scheduler, waiters, None if self.state == "OPEN" else self.refusal())
 
-        self._file.when_written(written)
+    def finish_writes(self) -> None:
+        """Block until the entries written so far are in the page cache. Raises OSError."""
+        if self.is_behind:
+            self._file.drain()
+            self._ends[WRITTEN] = self._end
 
     # Rolls.
 
     def _follow_active(self) -> None:
         segment = self.chain.active
         self._file = segment.file()
+        self._base = log_position(segment.segment_id, 0)
         self.check_at = 0
         """Neither a checkpoint nor a roll can be due before the active segment has grown to this position."""
         self._retry_roll_at = 0
@@ -312,7 +339,7 @@ class ChainWriter:
         return False
 
     def follow_roll(self, record: Uncommitted, roll: Roll, term: int) -> None:
-        """Write a leader's roll entry. Recovery relies on the child being created first. Raises OSError."""
+        """Write a leader's roll entry. Raises OSError."""
         child = self.chain.active.create_child(roll, self._written_index + 1, term, self.config)
         try:
             self.write([record], term)
@@ -389,8 +416,11 @@ class ChainWriter:
         segment = self.chain.active
         segment.numbering.truncate(index)
         self._written_index = self.chain.last_index
+        # Without a durable end, a recovery flushes the file, and with it an interrupted truncation.
+        ends, end = self._ends, self._base + cut_at
+        durable, ends[DURABLE], ends[WRITTEN] = ends[DURABLE], 0, min(ends[WRITTEN], end)
         segment.cut(cut_at, self.config)
-        # The children go last, because recovery takes a roll entry without its child for a lost file.
+        ends[DURABLE], self._round_end = min(durable, end), min(self._round_end, end)
         for child in children:
             self._disk.remove(child.path)
             self._disk.flush_dir(self.directory)
@@ -433,6 +463,7 @@ class ChainWriter:
         """Flush all files with unflushed bytes in parallel. Called by the `GroupFlusher`."""
         self._flush_began_ms = self._scheduler.monotonic_ms()
         self._round_index = self._written_index
+        self._round_end = self._base + self.chain.active.end
         folder = None
         if self._folder_is_new:
             folder, self._folder_is_new = self.directory, False
@@ -448,6 +479,7 @@ class ChainWriter:
         if error is not None:
             self.fail(error)
             return
+        self._ends[DURABLE] = self._round_end
         if self._gone:
             self._close_gone()
         took_ms = self._scheduler.monotonic_ms() - self._flush_began_ms
@@ -583,8 +615,7 @@ class ChainWriter:
             raise self.failure.__cause__
 
     def _flush_now(self) -> None:
-        if self.is_behind:
-            self._file.drain()
+        self.finish_writes()
         for segment in self.unsealed:
             if segment.durable_end >= segment.end:
                 continue
@@ -598,6 +629,7 @@ class ChainWriter:
             self._disk.flush_dir(self.directory)
         for segment in self.unsealed:
             segment.durable_end = segment.end
+        self._ends[DURABLE] = self._end
 
     def _write_close_checkpoint(self) -> None:
         if self._wants_close_checkpoint() and not self.uncommitted:

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from broker.app.cluster_membership import LISTEN_MS
-from broker.metadata.data_directory import METADATA_DIRECTORY, STATE_LOST
+from broker.metadata.data_directory import METADATA_DIRECTORY
 from broker.monitoring.problems import Kind
 from broker.peers.membership import CommitIndexRequest
 from broker.replicas.raft.damaged_files import DAMAGED
-from broker.replicas.raft.generations import INTERVAL_MS
+from broker.replicas.raft.loss_record import INTERVAL_MS, LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendResponse, PreVoteResponse, VoteRequest, VoteResponse
 from storage.segment.format import HEADER_BLOCK_BYTES
@@ -88,7 +88,7 @@ def test_a_node_is_rebuilt_and_then_carries_the_quorum(loss: str, role: int) -> 
     cluster.replace_disk(node, backup)
     cluster.run_until(lambda: Kind.REPLICA_REBUILDING in problems(cluster, node))
     assert_nothing_is_lost(cluster, writer)
-    assert not cluster.disks[node].exists(STATE_LOST)
+    assert not LossRecord(cluster.disks[node]).content.has_lost_replicas
     cluster.run_until(lambda: cluster.members[node].rebuilds.recent_repair)
     assert [one for one, member in cluster.members.items() if member.rebuilds.recent_repair] == [node]
     cluster.cut_power((node + 1) % 3)
@@ -180,7 +180,7 @@ def test_a_copy_of_the_current_generation_is_detected_by_the_leader_of_a_range()
     cluster.whole()
     cluster.replace_disk(node, backup)
     cluster.run_until(lambda: group in cluster.members[node].rebuilds.groups)
-    assert not cluster.disks[node].exists(STATE_LOST)
+    assert not LossRecord(cluster.disks[node]).content.has_lost_replicas
     assert_nothing_is_lost(cluster, writer)
 
 

@@ -134,7 +134,6 @@ class ClusterMachine(Machine):
             self,
             Worker(self.disk, process, self.random),
             fatal=lambda error: process.call_soon(self._gave_up, error),
-            boot_id=f"boot-{self.boots}",
             raft_config=RAFT if self.short_timeouts else Config(),
         )
         self.member = ClusterNode(env)

@@ -24,6 +24,7 @@ from tests.support.sim.node import single_broker
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
 
+PARTIAL_CRASH_SHARE = 0.3
 REFUSALS = (CorruptLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
 
 
@@ -94,6 +95,7 @@ class Machine:
         self.network = network
         self.name = name
         self.random = random.Random(seed)
+        self._partial_crashes = random.Random(f"{seed}/partial")
         self.settings = dict(settings)
         self.flush_ms = flush_ms
         self.on_fault = on_fault
@@ -169,7 +171,6 @@ class Machine:
             self.disk,
             process,
             BrokerConfig(**self.settings),
-            boot_id=f"boot-{self.boots}",
             new_uuid=self._new_uuid,
             compaction_worker=Worker(self.disk, process, self.random),
             fatal=lambda error: process.call_soon(self._gave_up, error),
@@ -211,14 +212,22 @@ class Machine:
         self.die(self.dies_by or "power")
 
     def die(self, how: str, keep: str = "random") -> None:
-        """Crash the broker. With "kill" all written data survives. With "power" only flushed data is certain to."""
+        """Crash the broker. With "kill" all written data survives. With "power" only flushed data is certain to.
+
+        Some power cuts hit only the file system, and some kills take the shared memory, as a new container does.
+        """
+        is_partial = self._partial_crashes.random() < PARTIAL_CRASH_SHARE
         if how == "power" or self.disk.needs_power_cut:
             # After a failed writeback the page cache shows data that the device lacks, so reboot even for a kill.
             self.boots += 1
-            self.disk = self._same_kind(self.disk.crash(self.random.getrandbits(48), keep=keep))
+            crash = self.disk.remount if is_partial else self.disk.crash
+            self.count("page caches lost without a reboot" if is_partial else "reboots")
+            self.disk = self._same_kind(crash(self.random.getrandbits(48), keep=keep))
             self.wall_offset_ms = 0
         else:
             self.disk = self._same_kind(self.disk.kill())
+            if is_partial:
+                self.disk.memory.regions.clear()
         self._gone()
 
     @staticmethod

@@ -58,9 +58,7 @@ def _recovery_without_votes() -> list[Change]:
 
 def _reboot_unnoticed() -> list[Change]:
     """Open transactions continue after a power cut, although writes may be lost (violates D2)."""
-    from broker.app import consensus
-
-    return [(consensus, "mark_suspect_after_reboot", lambda *_, **__: None)]
+    return [(*fault_point("loss-record.mark-suspect"), lambda *_: None)]
 
 
 def _start_without_aborted() -> list[Change]:

@@ -11,6 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 from typing import Any
@@ -21,7 +22,7 @@ from broker.metadata.fatal import Fatal
 from storage.segment.format import CorruptLog
 from tests.support.sim.admin import delete_records
 from tests.support.sim.bucket import SimBucket
-from tests.support.sim.disk import SimDisk
+from tests.support.sim.disk import SimDisk, SimMemory
 from tests.support.sim.groups import Member, commit_offsets, committed
 from tests.support.sim.layout import seal, split
 from tests.support.sim.loop import SimScheduler
@@ -55,8 +56,8 @@ class Image:
     name: str
     files: Files
     truth: Truth = field(repr=False)
-    boot: str = "boot-0"
-    """The boot id to start under. The files were written under boot-0."""
+    memory: SimMemory | None = field(default=None, repr=False)
+    """The shared memory that a killed broker has left."""
     tail_may_go: bool = False
     """The broker was killed right after its last write, so damage at the end looks like a torn write."""
     settings: dict[str, Any] = field(default_factory=dict)
@@ -70,11 +71,11 @@ class Truth:
 
 
 class FolderNode(SimNode):
-    """A simulated node that starts on the given files under the boot id `boot`."""
+    """A simulated node that starts on the given files and a copy of `memory`."""
 
-    def __init__(self, files: Files, *, boot: str = "boot-0", **settings: Any) -> None:
+    def __init__(self, files: Files, *, memory: SimMemory | None = None, **settings: Any) -> None:
         self.scheduler = SimScheduler()
-        self.disk = SimDisk(self.scheduler, flush_delay_ms=0.0)
+        self.disk = SimDisk(self.scheduler, flush_delay_ms=0.0, memory=deepcopy(memory))
         for path in files:
             if "/" in path:
                 self.disk.make_dir(path.rpartition("/")[0])
@@ -84,7 +85,6 @@ class FolderNode(SimNode):
         self._random = random.Random(1)
         self._seed = 1
         self.bucket = SimBucket(1)
-        self.boot_id = boot
         self.start()
 
 
@@ -167,7 +167,7 @@ def _image(name: str, world: SimNode, **options: Any) -> Image:
     files = files_of(world.disk)
     settings = options.get("settings", {})
     return Image(
-        name, files, read_all(FolderNode(files, boot=options.get("boot", "boot-0"), **settings)), **options
+        name, files, read_all(FolderNode(files, memory=options.get("memory"), **settings)), **options
     )
 
 
@@ -193,8 +193,8 @@ def build_images() -> list[Image]:
     checkpointed.stop()
     images = [
         _image("clean", clean),
-        _image("killed", killed),
-        _image("power cut", killed, boot="boot-1"),
+        _image("killed", killed, memory=killed.disk.memory),
+        _image("power cut", killed),
         _image("busy", busy, tail_may_go=True),
         _image("checkpointed", checkpointed, settings=large),
     ]
@@ -284,7 +284,7 @@ def outcome(image: Image, files: Files) -> str:
     """
     try:
         with _warnings() as logged:
-            world = FolderNode(files, boot=image.boot, **image.settings)
+            world = FolderNode(files, memory=image.memory, **image.settings)
     except REFUSALS as error:
         return "refused" if str(error).strip() else "refused without a message"
     try:

@@ -75,19 +75,19 @@ def test_a_metadata_log_that_was_cut_short_is_refused(images: dict[str, Image], 
     path = max(path for path in image.files if path.startswith("raft/metadata/"))
     for size in range(0, used(image.files[path]) - 1, 97):
         with pytest.raises(REFUSALS):
-            FolderNode(image.files | {path: image.files[path][:size]}, boot=image.boot, **image.settings)
+            FolderNode(image.files | {path: image.files[path][:size]}, memory=image.memory, **image.settings)
 
 
 def test_topics_are_not_removed_because_the_metadata_store_is_gone(images: dict[str, Image]) -> None:
     image = images["killed"]
-    for gone in (("raft/metadata/",), ("raft/metadata/", "raft/durable-ends"), ("raft/",)):
+    for gone in (("raft/metadata/",), ("raft/metadata/", "raft/loss-record"), ("raft/",)):
         files = {path: data for path, data in image.files.items() if not path.startswith(gone)}
         with pytest.raises(REFUSALS, match=r"missing|has no files"):
             FolderNode(files)
 
 
-@pytest.mark.parametrize("name", ["raft/durable-ends"])
-def test_a_damaged_or_missing_durable_watermark_is_ignored(images: dict[str, Image], name: str) -> None:
+@pytest.mark.parametrize("name", ["raft/loss-record.0", "raft/loss-record.1"])
+def test_a_damaged_or_missing_copy_of_the_loss_record_is_ignored(images: dict[str, Image], name: str) -> None:
     image = images["clean"]
     note = image.files[name]
     others = {path: data for path, data in image.files.items() if path != name}

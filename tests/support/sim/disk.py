@@ -327,6 +327,26 @@ class SimFile:
         return self._inode
 
 
+class SimMemory:
+    """A `storage.io.disk.SharedMemory`."""
+
+    def __init__(self) -> None:
+        self.regions: dict[int, list[bytearray]] = {}
+
+    def read(self, key: int) -> bytes | None:
+        return b"".join(self.regions[key]) if key in self.regions else None
+
+    def extend(self, key: int, size_bytes: int) -> memoryview:
+        self.regions.setdefault(key, []).append(bytearray(size_bytes))
+        return memoryview(self.regions[key][-1])
+
+    def remove(self, key: int) -> None:
+        self.regions.pop(key, None)
+
+    def remove_abandoned(self) -> None:
+        self.regions = dict(list(self.regions.items())[-1:])
+
+
 class SimDisk:
     """An in-memory `storage.io.disk.Disk`.
 
@@ -340,10 +360,9 @@ class SimDisk:
         *,
         flush_delay_ms: float | Callable[[str], float] = 0.0,
         root: Directory | None = None,
-        boots: int = 0,
+        memory: SimMemory | None = None,
     ) -> None:
-        self.boots = boots
-        """The number of power cuts so far, which stands for the kernel's boot id."""
+        self.memory = memory or SimMemory()
         self.scheduler = scheduler
         self.flush_delay_ms = flush_delay_ms
         self._root = root if root is not None else Directory()
@@ -443,19 +462,26 @@ class SimDisk:
             scheduler,
             flush_delay_ms=self.flush_delay_ms,
             root=self._folder_after_crash(self._root, "", rng, keep, {}),
-            boots=self.boots + 1,
         )
+
+    def remount(
+        self, seed: int, *, keep: str | Callable[[str], str] = "random", scheduler: Any = None
+    ) -> SimDisk:
+        """Like `crash`, but only the file system loses its page cache. The kernel and its shared memory stay."""
+        disk = self.crash(seed, keep=keep, scheduler=scheduler)
+        disk.memory = self.memory
+        return disk
 
     def backup(self) -> SimDisk:
         """Return an independent copy with everything written so far, like a snapshot of a running volume."""
         root = self._folder_after_crash(self._root, "", random.Random(0), "all", {})
-        return SimDisk(None, flush_delay_ms=self.flush_delay_ms, root=root, boots=self.boots)
+        return SimDisk(None, flush_delay_ms=self.flush_delay_ms, root=root)
 
     def kill(self, scheduler: Any = None) -> SimDisk:
         """Kill the process, and return the disk for the next one. Unflushed writes stay in the page cache."""
         self._alive = False
         self._forget_flushing(self._root)
-        return SimDisk(scheduler, flush_delay_ms=self.flush_delay_ms, root=self._root, boots=self.boots)
+        return SimDisk(scheduler, flush_delay_ms=self.flush_delay_ms, root=self._root, memory=self.memory)
 
     def overwrite(self, path: str, position: int, data: bytes) -> None:
         """Corrupt a file, both in the page cache and on the device."""

@@ -140,7 +140,6 @@ def single_broker(
     scheduler: Scheduler,
     config: BrokerConfig,
     *,
-    boot_id: str,
     new_uuid: Callable[[], uuid.UUID],
     compaction_worker: Worker,
     fatal: Callable[[Exception], None],
@@ -162,7 +161,6 @@ def single_broker(
         compaction_worker,
         fatal=fatal,
         raft_config=Config(),
-        boot_id=boot_id,
         remote_workers=remote_workers,
     )
     node = ClusterNode(env)
@@ -194,7 +192,6 @@ class SimNode:
         self.bucket = SimBucket(seed)
         self._random = random.Random(seed)
         self._seed = seed
-        self.boot_id = "boot-0"
         self.member: ClusterNode
         self.failures: list[Exception]
         self.start()
@@ -210,7 +207,6 @@ class SimNode:
             self.disk,
             self.scheduler,
             self.config,
-            boot_id=self.boot_id,
             new_uuid=self._new_uuid,
             compaction_worker=InlineCompaction(self.disk, self.scheduler),
             fatal=self._fail,
@@ -287,11 +283,17 @@ class SimNode:
         self.start()
 
     def cut_power(self, *, keep: str = "random") -> None:
-        """Cut the power and restart with a new boot id. Only flushed data is guaranteed to survive."""
+        """Cut the power and restart. Only flushed data is guaranteed to survive."""
         self._new_loop()
         self._seed += 1
         self.disk = self.disk.crash(self._seed, keep=keep, scheduler=self.scheduler)
-        self.boot_id = f"boot-{self._seed}"
+        self.start()
+
+    def remount(self, *, keep: str | Callable[[str], str] = "random") -> None:
+        """Lose unflushed data as in a power cut, and restart without a reboot."""
+        self._new_loop()
+        self._seed += 1
+        self.disk = self.disk.remount(self._seed, keep=keep, scheduler=self.scheduler)
         self.start()
 
     def stop(self) -> None:
@@ -301,11 +303,10 @@ class SimNode:
         self.scheduler.run_until(lambda: bool(stopped))
 
     def restart(self) -> None:
-        """Stop cleanly and restart with a new boot id."""
+        """Stop cleanly and reboot."""
         self.stop()
         self._new_loop()
         self.disk = self.disk.crash(self._seed, keep="none", scheduler=self.scheduler)
-        self.boot_id = f"boot-after-{self.boot_id}"
         self.start()
 
 

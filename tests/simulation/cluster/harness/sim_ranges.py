@@ -126,7 +126,6 @@ class SimRanges:
             SimCompaction(self, node, life),
             fatal=lambda error: self._failed(node, error),
             raft_config=RAFT,
-            boot_id=f"boot-{self.disks[node].boots}",
             remote_workers=SimWorkers(self.bucket, self.disks[node], life),
         )
         member = self.members[node] = ClusterNode(env)

@@ -330,8 +330,8 @@ def test_missing_child_is_refused_once_its_parent_has_an_end_mark() -> None:
 
 
 @pytest.mark.parametrize("step", range(1, 30))
-def test_a_kill_never_leaves_a_roll_without_its_child(step: int) -> None:
-    """Recovery relies on that. The follower writes two rolls and then truncates them."""
+def test_a_kill_during_rolls_and_their_truncation_leaves_a_prefix(step: int) -> None:
+    """The follower writes two rolls and then truncates them."""
     rig = Rig()
     rolls = [Entry(1, index, NORMAL, encode_roll(Roll(index, 1))) for index in (2, 3)]
     entries = [Entry(1, 1, MEMBERSHIP, b"second"), *rolls, batch_entry(1, 4, 0, 0)]
@@ -339,7 +339,7 @@ def test_a_kill_never_leaves_a_roll_without_its_child(step: int) -> None:
     with suppress(PowerCut):
         rig.replica.write(None, entries)
         rig.replica.write(2, [])
-    found = read_all(open_one(rig.disk.kill(), SimScheduler(), has_all_writes=True))
+    found = read_all(open_one(rig.disk.kill(), SimScheduler()))
     assert found == entries[: len(found)]
 
 
