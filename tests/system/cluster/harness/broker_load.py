@@ -51,7 +51,6 @@ class BrokerLoad:
         clients.RDKAFKA.update(IMPATIENT)
         self.bootstrap = bootstrap
         self.lanes = Lanes([*TOPICS, COMMIT_LANE])
-        self.commit_lanes = (COMMIT_LANE,)
         self._factor = replication_factor
         self._load = Load(
             bootstrap,

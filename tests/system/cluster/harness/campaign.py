@@ -17,10 +17,9 @@ POLL_S = 0.005
 
 
 class LoadOnCluster(Protocol):
-    """The interface of a campaign's load. `commit_lanes` are the lanes that need leaders to reach each other."""
+    """The interface of a campaign's load."""
 
     lanes: Lanes
-    commit_lanes: tuple[str, ...]
 
     def start(self) -> None: ...
 
@@ -90,14 +89,11 @@ class Campaign:
 
     def _one(self, trouble: Trouble) -> None:
         lanes = self.load.lanes
-        wanted = lanes.names
-        if not trouble.commits_meanwhile:
-            wanted = tuple(name for name in lanes.names if name not in self.load.commit_lanes)
-        lanes.mark()
         self.cluster.begin(trouble)
+        lanes.mark()
         self.load.troubled()
         if trouble.serves_meanwhile:
-            away_s = self._wait(f"service beside {trouble}", wanted, self.limits.back_s)
+            away_s = self._wait(f"service beside {trouble}", lanes.names, self.limits.back_s)
             self.times.meanwhile[trouble.kind].append(away_s)
             time.sleep(trouble.hold_s)
         else:

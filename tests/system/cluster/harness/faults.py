@@ -12,6 +12,13 @@
     power cut  SIGKILL, the loss of some or all unflushed writes, and a restart under a new boot id
     blackout   a power cut of all nodes
 
+Only a `NamespaceCluster` has these:
+
+    no tcp       TCP between the node and its peers is dropped
+    no udp       UDP between all nodes is dropped
+    remount      the node's file system loses its unflushed pages, without a reboot
+    remount all  the same on all nodes
+
 Some faults come in pairs. There may then be no majority, and service is expected to resume only when they end.
 """
 
@@ -20,13 +27,25 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from itertools import permutations
 from typing import Literal, get_args
 
 PowerKind = Literal["power cut", "blackout"]
+KernelKind = Literal["no tcp", "no udp", "remount", "remount all"]
 Kind = Literal[
-    "kill", "pause", "isolate", "deaf", "mute", "part", "one way", "bad links", "slow disk", PowerKind
+    "kill",
+    "pause",
+    "isolate",
+    "deaf",
+    "mute",
+    "part",
+    "one way",
+    "bad links",
+    "slow disk",
+    PowerKind,
+    KernelKind,
 ]
-KINDS: tuple[Kind, ...] = get_args(Kind)
+KINDS: tuple[Kind, ...] = tuple(kind for kind in get_args(Kind) if kind not in get_args(KernelKind))
 KINDS_WITH_STEADY_POWER = tuple(kind for kind in KINDS if kind not in get_args(PowerKind))
 DOUBLE_CHANCE = 0.12
 
@@ -46,7 +65,9 @@ class Fault:
         out = [(self.node, other) for other in nodes if other != self.node]
         into = [(other, self.node) for other in nodes if other != self.node]
         match self.kind:
-            case "isolate" | "bad links":
+            case "no udp":
+                return list(permutations(nodes, 2))
+            case "isolate" | "bad links" | "no tcp":
                 return out + into
             case "deaf":
                 return into
@@ -81,13 +102,8 @@ class Trouble:
 
     @property
     def serves_meanwhile(self) -> bool:
-        """Whether a healthy majority remains, so that each individual log stays writable."""
-        return len(self.faults) == 1 and self.faults[0].kind != "blackout"
-
-    @property
-    def commits_meanwhile(self) -> bool:
-        """Whether the leaders can also reach each other, as a transaction over several ranges requires."""
-        return self.serves_meanwhile and self.faults[0].kind not in ("part", "one way")
+        """Whether a healthy majority remains, so that writes and commits must succeed."""
+        return len(self.faults) == 1 and self.faults[0].kind not in ("blackout", "remount all")
 
     @property
     def kind(self) -> str:

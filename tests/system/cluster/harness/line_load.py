@@ -60,7 +60,6 @@ class LineLoad:
         self.cluster = cluster
         self.seed = seed
         self.lanes = Lanes([f"log-{group}" for group in range(cluster.groups)])
-        self.commit_lanes: tuple[str, ...] = ()
         self.events: list[Event] = []
         self.failures: list[str] = []
         self.stopping = False
