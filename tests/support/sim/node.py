@@ -282,7 +282,7 @@ class SimNode:
         self.disk = self.disk.kill(self.scheduler)
         self.start()
 
-    def cut_power(self, *, keep: str = "random") -> None:
+    def cut_power(self, *, keep: str | Callable[[str], str] = "random") -> None:
         """Cut the power and restart. Only flushed data is guaranteed to survive."""
         self._new_loop()
         self._seed += 1

@@ -160,7 +160,9 @@ def test_ambiguous_end_txn_after_a_power_cut(trace: str, keep: str) -> None:
     producer.send("t", {0: [b"lost"]})
     if trace == "flushed":
         world.scheduler.advance(61_000)
-    world.cut_power(keep=keep)
+    # A prefix of the shard's log might or might not have the transaction.
+    of_topic, of_others = directory_of(world, "t"), "none" if keep == "prefix" else keep
+    world.cut_power(keep=lambda path: keep if path.startswith(of_topic) else of_others)
     reconnect(world, producer)
     if trace == "a write":
         assert producer.add("t", [0]) is ErrorCode.invalid_producer_id_mapping
