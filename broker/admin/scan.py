@@ -24,6 +24,7 @@ MAX_BATCHES: Final = 5_000
 """Per scan, because a leader lists a limited number of aborted transactions."""
 MAX_SCAN_S: Final = 1.0
 """A scan returns what it has after this time, so that a search shows progress and other users get their turn."""
+NO_REGISTRY: Final = "no schema registry is configured"
 
 Outcome = Literal["plain", "committed", "aborted", "undecided"]
 
@@ -93,7 +94,6 @@ class LocalScanner:
     """A `Scanner` that blocks its caller. Without `registry`, nothing is decoded."""
 
     def __init__(self, registry: RegistrySettings | None = None) -> None:
-        self.has_registry = registry is not None
         self._schemas = JsonView(Registry(registry)) if registry is not None else None
 
     async def scan(self, request: Scan) -> Scanned:
@@ -154,7 +154,7 @@ class LocalScanner:
         if data is None or not (schema_id := schema_id_of(data)):
             return None
         if self._schemas is None or request.decoder_failure is not None:
-            return Decoded(schema_id, error=request.decoder_failure or "no schema registry is configured")
+            return Decoded(schema_id, error=request.decoder_failure or NO_REGISTRY)
         return self._schemas.decode(data)
 
 

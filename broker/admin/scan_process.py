@@ -1,10 +1,10 @@
-"""Runs the console's scans in a child process of the broker.
+"""Runs scans in a child process.
 
-A thread would compete with the event loop for the interpreter lock. It could not be contained either: ten bytes of
+A thread would compete with a broker's event loop for the interpreter lock. Nor could it be contained: ten bytes of
 Avro can describe an array of 2^60 nulls, and a deeply nested value overflows the decoder's C stack.
 
 The processes exchange msgpack messages with a length prefix. The first holds the registry's settings. The child exits
-when its standard input closes, so it does not outlive the broker.
+when its standard input closes, so it does not outlive its parent.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ import os
 import resource
 import sys
 from asyncio.subprocess import PIPE, Process
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from typing import Final
 
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from broker.admin.scan import LocalScanner, Scan, Scanned
+from broker.admin.scan import LocalScanner, Scan, Scanned, Scanner
 from wire.client.routing import Unavailable
 from wire.errors import ErrorCode, KafkaError
 from wire.schemas.settings import RegistrySettings
@@ -53,7 +53,7 @@ class ScanProcess:
                 reply = await self._exchange(request)
             except Unavailable as error:
                 # The operator is probably looking for this very record, so show it as it is.
-                log.warning("%s; the console shows these records without their schemas", error)
+                log.warning("%s; these records are shown without their schemas", error)
                 failure = "a record in this part of the log crashes or stalls the decoder"
                 reply = await self._exchange(replace(request, decoder_failure=failure))
         if isinstance(reply, tuple):
@@ -73,7 +73,7 @@ class ScanProcess:
                 requests.write(_frame(request))
                 body = await replies.readexactly(int.from_bytes(await replies.readexactly(_PREFIX_BYTES)))
         except BaseException as error:
-            self.close()  # A late reply must not reach the next caller.
+            await self.aclose()  # A late reply must not reach the next caller.
             if isinstance(error, OSError | EOFError):
                 raise Unavailable(f"the process that decodes records failed ({error!r})") from error
             raise
@@ -86,12 +86,19 @@ class ScanProcess:
             *(sys.executable, "-P", "-m", __name__),
             stdin=PIPE,
             stdout=PIPE,
-            env=os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)},
-            start_new_session=True,  # Ctrl-C is for the broker.
+            env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            start_new_session=True,  # Ctrl-C is for the parent.
         )
         assert process.stdin is not None
         process.stdin.write(_frame(self._registry))
         return process
+
+    async def aclose(self) -> None:
+        """Like `close`, and wait until the process has exited."""
+        process = self._process
+        self.close()
+        if process is not None:
+            await process.communicate()
 
     def close(self) -> None:
         """Stop the process. The next scan starts another."""
@@ -99,6 +106,11 @@ class ScanProcess:
             with suppress(ProcessLookupError):
                 self._process.kill()
             self._process = None
+
+
+def command_scanner(registry: RegistrySettings | None) -> AbstractAsyncContextManager[Scanner]:
+    """The scanner of a command, which needs a child process only to contain the decoders."""
+    return nullcontext(LocalScanner()) if registry is None else aclosing(ScanProcess(registry))
 
 
 def _frame(message: object) -> bytes:

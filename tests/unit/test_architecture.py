@@ -46,13 +46,11 @@ EDGE = {
     "broker/cli/security/users.py",
     "broker/security/oauth.py",
     "wire/native.py",
-    "wire/client/connection.py",
-    "wire/client/sasl.py",
     "broker/net/server.py",
     "broker/net/workers.py",
 }
-EDGE_PACKAGES = ("broker/admin/", "broker/http/", "broker/cli/admin/")
-"""Clients of the broker's state machines, written with asyncio."""
+EDGE_PACKAGES = ("broker/admin/", "broker/http/", "broker/cli/admin/", "wire/client/", "wire/schemas/")
+"""Clients of the broker's state machines, and of schema registries."""
 
 
 def modules(package: str) -> Iterator[Path]:

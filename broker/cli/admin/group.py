@@ -8,7 +8,7 @@ import click
 from msgspec.structs import astuple
 
 from broker.admin import groups
-from broker.admin.scan import LocalScanner
+from broker.admin.scan import Scanner
 from broker.admin.seek import Move, move_group, plan_seek, plan_skip
 from broker.cli.admin.common import (
     confirm,
@@ -21,7 +21,7 @@ from broker.cli.admin.common import (
     report,
     yes_option,
 )
-from broker.cli.admin.records import describe_record, registry_option
+from broker.cli.admin.records import decoding_command, describe_record
 from broker.cli.connect import admin_command
 from wire.client.metadata import TopicPartition
 from wire.client.routing import Client
@@ -131,18 +131,17 @@ async def seek(
 @click.option(
     "-o", "--offset", type=click.IntRange(min=0), help="[default: the next record that the group would get]"
 )
-@registry_option
 @dry_run_option
 @yes_option
 @json_option
-@admin_command
+@decoding_command
 async def skip(
     client: Client,
     name: str,
     topic: str,
     partition: int,
     offset: int | None,
-    scanner: LocalScanner,
+    scanner: Scanner,
     dry_run: bool,
     yes: bool,
     as_json: bool,

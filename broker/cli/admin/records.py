@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import os
 import sys
 import time
 from collections import Counter, defaultdict, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -20,7 +21,8 @@ from rich.progress import Progress
 
 from broker.admin import records
 from broker.admin.offsets import list_offsets
-from broker.admin.scan import Filter, LocalScanner, Message, readable
+from broker.admin.scan import NO_REGISTRY, Filter, Message, Scanner, readable
+from broker.admin.scan_process import command_scanner
 from broker.admin.seek import parse_time
 from broker.cli.admin.common import (
     EXIT_REFUSED,
@@ -46,27 +48,33 @@ _partition_option = click.option(
 )
 
 
-def _open_scanner(_context: click.Context, _option: click.Parameter, url: str | None) -> LocalScanner:
-    given = {
-        name: os.environ.get(f"SEALOG_SCHEMA_REGISTRY_{name.upper()}", "")
-        for name in ("username", "password", "ca_file")
-    }
-    try:
-        return LocalScanner(SchemaRegistryConfig(url=url or "", **given).settings())
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
+def decoding_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[..., None]:
+    """Like `admin_command`, with the option --schema-registry. The operation also gets a `scanner`."""
 
+    @click.option(
+        "--schema-registry",
+        "url",
+        metavar="URL",
+        envvar="SEALOG_SCHEMA_REGISTRY_URL",
+        show_envvar=True,
+        help="Decode Avro and Protobuf with this registry. Also reads SEALOG_SCHEMA_REGISTRY_USERNAME, _PASSWORD and "
+        "_CA_FILE.",
+    )
+    @admin_command
+    @functools.wraps(operation)
+    async def run(client: Client, url: str | None, **options: Any) -> int | None:
+        login = {
+            name: os.environ.get(f"SEALOG_SCHEMA_REGISTRY_{name.upper()}", "")
+            for name in ("username", "password", "ca_file")
+        }
+        try:
+            registry = SchemaRegistryConfig(url=url or "", **login).settings()
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--schema-registry") from error
+        async with command_scanner(registry) as scanner:
+            return await operation(client, scanner=scanner, **options)
 
-registry_option = click.option(
-    "--schema-registry",
-    "scanner",
-    metavar="URL",
-    envvar="SEALOG_SCHEMA_REGISTRY_URL",
-    show_envvar=True,
-    callback=_open_scanner,
-    help="Decode Avro and Protobuf with this registry. Also reads SEALOG_SCHEMA_REGISTRY_USERNAME, _PASSWORD and "
-    "_CA_FILE.",
-)
+    return run
 
 
 def _parse_time(_context: click.Context, _option: click.Parameter, text: str | None) -> int | None:
@@ -145,8 +153,7 @@ def _line_groups() -> Iterator[list[bytes]]:
 @click.option(
     "--json", "as_json", is_flag=True, help="Print one object per record, with key, headers and outcome."
 )
-@registry_option
-@admin_command
+@decoding_command
 async def consume(
     client: Client,
     name: str,
@@ -155,7 +162,7 @@ async def consume(
     count: int | None,
     follow: bool,
     uncommitted: bool,
-    scanner: LocalScanner,
+    scanner: Scanner,
     as_json: bool,
 ) -> None:
     """Print the values of the topic NAME, one per line. Joins no group and commits no offsets."""
@@ -178,7 +185,7 @@ async def consume(
                 page = await reader.page(index, positions[index], PAGE_RECORDS)
                 for message in page.messages:
                     if message.offset < ends[index] and (uncommitted or message.outcome != "aborted"):
-                        click.echo(_json_line(message) if as_json else _value(message, scanner))
+                        click.echo(_json_line(message) if as_json else _value(message))
                         printed += 1
                         if printed == count:
                             return
@@ -193,8 +200,8 @@ async def consume(
         ends |= {index: end for (_, index), end in latest.items()}
 
 
-def _value(message: Message, scanner: LocalScanner) -> bytes | str:
-    if (decoded := message.decoded_value) is not None and scanner.has_registry:
+def _value(message: Message) -> bytes | str:
+    if (decoded := message.decoded_value) is not None and decoded.error != NO_REGISTRY:
         if decoded.json is not None:
             return decoded.json
         _warn(f"partition {message.partition}, offset {message.offset} is not decoded: {decoded.error}")
@@ -218,15 +225,14 @@ def _value(message: Message, scanner: LocalScanner) -> bytes | str:
 )
 @_partition_option
 @click.option("-n", "--count", type=click.IntRange(min=1), help="Stop after this many matches.")
-@registry_option
 @click.option("--json", "as_json", is_flag=True, help="Print one object per record.")
-@admin_command
+@decoding_command
 async def search(
     client: Client,
     name: str,
     partition: int | None,
     count: int | None,
-    scanner: LocalScanner,
+    scanner: Scanner,
     as_json: bool,
     **conditions: Any,
 ) -> int:
@@ -261,11 +267,9 @@ async def search(
                 spans.append(records.Span(span.partition, page.next_offset, span.end))
     click.echo(f"Found {counted(matches, 'record')} in {searched:,} of {total:,} offsets.", err=True)
     if undecoded.total():
-        reason = (
-            undecoded.most_common(1)[0][0]
-            if scanner.has_registry
-            else "give --schema-registry to decode them"
-        )
+        reason = undecoded.most_common(1)[0][0]
+        if reason == NO_REGISTRY:
+            reason = "give --schema-registry to decode them"
         _warn(f"{undecoded.total():,} other record(s) name a schema but were searched as raw bytes: {reason}")
     if plan.unavailable:
         _warn(

@@ -62,12 +62,12 @@ const partitionsTab = {
 
 function inUnits({ name, value }) {
   const format = { ms: duration, bytes }[name.split(".").at(-1)];
-  return format && value >= 1000 && muted(Number.isSafeInteger(Number(value)) ? format(Number(value)) : "unlimited");
+  return format && value >= 1000 && badge("neutral", Number.isSafeInteger(Number(value)) ? format(Number(value)) : "unlimited");
 }
 
 const settingsTab = {
   render: ({ detail }, view) => card("Settings", filterBox(view, "Filter settings"), table([
-    ["Name", (one) => [h("code", {}, one.name), h("p", { class: "muted" }, prose(one.documentation))], "wrap"],
+    ["Name", (one) => [h("p", {}, h("strong", {}, one.name)), h("small", { class: "muted" }, prose(one.documentation))], "wrap"],
     ["Value", (one) => [h("code", {}, one.value ?? "–"), " ", inUnits(one), " ", !one.is_default && badge("accent", "set on topic")]],
     ["", (one) => button("Edit", () => editSetting(view, detail.summary, one)), "number"],
   ], detail.settings.filter((one) => one.name.includes(view.state.filter ?? "")), {

@@ -2,7 +2,7 @@
 
 import json
 import sys
-from contextlib import closing
+from contextlib import aclosing
 
 import pytest
 
@@ -106,12 +106,10 @@ async def test_a_record_that_attacks_the_decoder_is_shown_undecoded(registry, at
         schema, payload = {"type": "array", "items": record_schema("Empty", nothing="null")}, bytearray()
         write_varint(payload, 2**60)
     hostile = framed(register(registry.url, "s", schema), bytes(payload))
-    with closing(scan_process.ScanProcess(registry.settings)) as scanner:
+    async with aclosing(scan_process.ScanProcess(registry.settings)) as scanner:
         (message,) = (await scanner.scan(request([Record(None, hostile)]))).messages
         assert (message.value, message.decoded_value.json) == (hostile, None)
         (message,) = (
             await scanner.scan(request([Record(None, avro(registry, {"type": "int"}, 7))]))
         ).messages
         assert message.decoded_value.json == "7"
-        process = scanner._process
-    await process.wait()
