@@ -33,6 +33,7 @@ nav:
   - Concepts:
       - concepts/transactions.md
       - concepts/durable-transactions.md
+      - concepts/snapshots.md
       - concepts/ranges-and-segments.md
       - concepts/retention-and-compaction.md
   - Guides:
@@ -73,6 +74,7 @@ nav:
       - internals/request-fairness.md
       - internals/compiled-modules.md
       - internals/tiered-storage.md
+      - internals/snapshots-and-backups.md
       - internals/testing.md
       - internals/model-checking.md
       - internals/performance.md

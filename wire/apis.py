@@ -81,8 +81,10 @@ class ApiKey(IntEnum):
     """Not Kafka's: `wire.admin.cluster`."""
     SEALOG_INSPECT = 20_010
     """Not Kafka's: `wire.admin.inspection`."""
-    SEALOG_RESTORE = 20_011
-    """Not Kafka's: `wire.admin.restore`."""
+    SEALOG_BACKUP = 20_011
+    """Not Kafka's: `wire.admin.backups`."""
+    SEALOG_SNAPSHOT = 20_012
+    """Not Kafka's: `wire.admin.snapshots`."""
 
 
 class ApiSpec(NamedTuple):
@@ -197,7 +199,8 @@ _SPECS: Final = (
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_INSPECT, "SealogInspect", 0, 0, _NEVER),
-    _spec(ApiKey.SEALOG_RESTORE, "SealogRestore", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_BACKUP, "SealogBackup", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_SNAPSHOT, "SealogSnapshot", 0, 0, _NEVER),
 )
 
 APIS: Final[Mapping[int, ApiSpec]] = MappingProxyType({spec.key: spec for spec in _SPECS})

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any, Self
 
 from broker.config.listeners import split_address
-from wire.admin import cluster, layouts, private_api
+from wire.admin import cluster, layouts, private_api, snapshots
 from wire.apis import ApiKey
 from wire.client import Connection
 from wire.errors import KafkaError
@@ -34,6 +34,14 @@ class _Client:
 class ClusterClient(_Client):
     def status(self) -> cluster.Response:
         response: cluster.Response = self._ask(ApiKey.SEALOG_CLUSTER, cluster.Status())
+        return response
+
+
+class SnapshotClient(_Client):
+    def take(self, *topics: str) -> snapshots.Response:
+        response: snapshots.Response = self._ask(
+            ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=topics)
+        )
         return response
 
 

@@ -22,6 +22,7 @@ from bench.workloads import (
     link,
     pipeline,
     security,
+    snapshots,
     spark,
 )
 
@@ -39,6 +40,7 @@ ON_SHARED_BROKERS: dict[str, ModuleType] = {
 
 WORKLOADS: dict[str, ModuleType] = ON_SHARED_BROKERS | {
     "cluster": cluster,
+    "snapshots": snapshots,
     "isolation": isolation,
     "footprint": footprint,
     "growth": growth,

@@ -47,6 +47,8 @@ class Overview(Struct, frozen=True, kw_only=True):
     topics: int
     partitions: int
     open_transactions: int
+    last_backup_ms: int | None
+    """When the newest complete backup began."""
     problems: list[Problem]
     nodes: list[NodeOverview]
     ranges: list[Range]
@@ -90,6 +92,7 @@ def merge(reports: Mapping[int, NodeStatus]) -> Overview:
         topics=best.topics,
         partitions=best.partitions,
         open_transactions=sum(one.open_transactions for one in reports.values()),
+        last_backup_ms=best.last_backup_ms,
         problems=problems,
         nodes=[_node(node, reports.get(node.id), leads[node.id], holds[node.id]) for node in best.nodes],
         ranges=ranges,

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from broker.api import api_versions
 from broker.api.admin import (
+    backup,
     cluster,
     create_partitions,
     create_topics,
@@ -24,7 +25,7 @@ from broker.api.admin import (
     inspection,
     layout,
     reassignments,
-    restore,
+    snapshot,
 )
 from broker.api.admin.configs import (
     alter_configs,
@@ -66,6 +67,7 @@ from broker.net.gate import Handler
 from broker.security import coordinator_checks, topic_checks
 from broker.security.permissions import (
     ALTER,
+    BACKUP_API,
     BY_EPOCH,
     BY_INDEX,
     CHECKED_BY_FETCH,
@@ -84,7 +86,7 @@ from broker.security.permissions import (
     PUBLIC,
     QUOTA_ENTRIES,
     READ,
-    RESTORE_API,
+    SNAPSHOT_API,
     TOPIC,
     TRANSACTIONAL_ID,
     WRITE,
@@ -336,7 +338,8 @@ API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, runs_on=RunsOn.ANY_NODE),
     ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
     ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),
-    ApiKey.SEALOG_RESTORE: Api(restore.handle, RESTORE_API),
+    ApiKey.SEALOG_BACKUP: Api(backup.handle, BACKUP_API),
+    ApiKey.SEALOG_SNAPSHOT: Api(snapshot.handle, SNAPSHOT_API),
 }
 
 HANDLERS: Final[Mapping[int, Handler]] = {key: api.handler for key, api in API_TABLE.items()}

@@ -18,6 +18,7 @@ from broker.app.coordinators import Coordinators
 from broker.app.environment import Environment
 from broker.app.maintenance import Maintenance
 from broker.app.request_router import RequestRouter
+from broker.backup.agent import BackupAgent
 from broker.config.broker_config import BrokerConfig
 from broker.controller.link import ControllerLink
 from broker.coordinator.manager import ShardManager
@@ -152,6 +153,7 @@ class ClusterNode:
             producer_ids=self._coordinators.producer_ids,
             shards=self.shards,
         )
+        self._backup_agent = BackupAgent(scheduler, self, env.new_uuid)
         self._controller_role = ControllerRole(env, self, self.node)
 
     def start(self) -> None:
@@ -368,6 +370,7 @@ class ClusterNode:
         self.leaderships.close()
         self._coordinators.close()
         self._controller_role.end()
+        self._backup_agent.close()
         self._maintenance.close()
         self.membership.directory.close()
         self.changes.close()

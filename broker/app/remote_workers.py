@@ -52,15 +52,15 @@ class RemoteWorkers:
         self._documents: OrderedDict[str, tuple[Any, int]] = OrderedDict()
         self._document_bytes = 0
         self._process: asyncio.subprocess.Process | None = None
-        self._write: asyncio.Task[None] | None = None
+        self._writes: set[asyncio.Task[None]] = set()
+        self._process_lock = asyncio.Lock()
 
     async def close(self) -> None:
         """Kill the running write and drop all results. What the write has left in the store is swept later."""
         self._is_closed = True
-        if self._write is not None:
-            self._write.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._write
+        for task in self._writes:
+            task.cancel()
+        await asyncio.gather(*self._writes, return_exceptions=True)
         await self._stop_process()
 
     # Reads.
@@ -93,7 +93,9 @@ class RemoteWorkers:
 
     @cached_property
     def _bucket(self) -> Bucket:
-        return Bucket(open_store(self._url, self._settings.options), self._disk, self._load)
+        options, restore_url = self._settings.options, self._settings.restore_url
+        source = open_store(restore_url, options) if restore_url else None
+        return Bucket(open_store(self._url, options), self._disk, self._load, source)
 
     def _load(self, key: str, kind: type[Any]) -> Any:
         """Read a document through an LRU cache. Documents never change."""
@@ -115,14 +117,17 @@ class RemoteWorkers:
 
     def write(self, job: Callable[[Bucket], T], done: Callable[[T | Failure], None]) -> None:
         if not self._is_closed:
-            self._write = self._loop.create_task(self._report(job, done))
+            task = self._loop.create_task(self._report(job, done))
+            self._writes.add(task)
+            task.add_done_callback(self._writes.discard)
 
     async def _report(self, job: Callable[[Bucket], Any], done: Callable[[Any], None]) -> None:
-        try:
-            result = await self._run(job)
-        except (OSError, asyncio.IncompleteReadError) as error:
-            await self._stop_process()
-            result = Failure(f"the upload process has failed and will be started again: {error}")
+        async with self._process_lock:
+            try:
+                result = await self._run(job)
+            except (OSError, asyncio.IncompleteReadError) as error:
+                await self._stop_process()
+                result = Failure(f"the upload process has failed and will be started again: {error}")
         self._loop.call_soon(self._deliver, done, result)
 
     async def _run(self, job: Callable[[Bucket], Any]) -> Any:
@@ -136,7 +141,9 @@ class RemoteWorkers:
                 stdout=asyncio.subprocess.PIPE,
             )
             # Through the pipe, because arguments would show the credentials to other users.
-            request = frame((self._root, self._url, self._settings.options)) + request
+            request = (
+                frame((self._root, self._url, self._settings.restore_url, self._settings.options)) + request
+            )
         requests, responses = self._process.stdin, self._process.stdout
         assert requests is not None
         assert responses is not None

@@ -105,6 +105,8 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Members of one consumer group. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     offset_metadata_bytes: Positive = 4_096
     """The metadata string of a committed offset. Exceeding it gives OFFSET_METADATA_TOO_LARGE."""
+    snapshots_per_principal: Positive = 64
+    """Snapshots that one principal is taking at once. Exceeding it gives THROTTLING_QUOTA_EXCEEDED."""
     users: Positive = 10_000
     """Stored SCRAM users."""
     acls: Positive = 30_000
@@ -114,11 +116,14 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
 
 
 class RemoteStorageConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
-    """The `[remote_storage]` table: the object store of topics with `remote.storage.enable=true`."""
+    """The `[remote_storage]` table: the object store of backups, and of topics with `remote.storage.enable=true`."""
 
     url: str = ""
     """s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX, file:///PATH or a directory. If empty, a single
     broker uses `remote` in its data directory, and a cluster refuses tiered topics. Use the same store on all nodes."""
+    restore_url: str = ""
+    """Where `sealog restore` finds what other clusters wrote, if not at `url`. It is only read, with the same
+    `options`."""
     options: dict[str, str] = msgspec.field(default_factory=dict)
     """Options of the store's client, such as `endpoint`, `region`, `access_key_id` and `secret_access_key`. Credentials
     can also come from the provider's usual environment variables or from the machine's identity."""
@@ -128,6 +133,17 @@ class RemoteStorageConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=Tru
     """The memory for remote data that consumers are reading."""
     read_threads: Positive = 8
     """The number of concurrent reads from the store."""
+    deletion_grace_ms: NotNegative = 86_400_000
+    """How long the objects of a deleted tiered topic stay, so that `sealog restore TOPIC` can bring it back."""
+
+
+class BackupConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
+    """The `[backup]` table. The controller's values count, so use the same on all nodes."""
+
+    interval_ms: NotNegative = 0
+    """The time from the end of one backup to the start of the next. 0 turns scheduled backups off."""
+    keep: Positive = 24
+    """How many backups are kept. Each new one, scheduled or not, deletes the oldest beyond this number."""
 
 
 class SchemaRegistryConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -284,6 +300,7 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     limits: Limits = Limits()
     remote_storage: RemoteStorageConfig = msgspec.field(default_factory=RemoteStorageConfig)
     schema_registry: SchemaRegistryConfig = SchemaRegistryConfig()
+    backup: BackupConfig = BackupConfig()
     security: SecurityConfig = msgspec.field(default_factory=SecurityConfig)
     listeners: dict[str, ListenerConfig] = msgspec.field(default_factory=dict)
     """Listeners in addition to `listen`, by name. All nodes of a cluster need the same names."""
@@ -344,13 +361,18 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
         if config.admin_listen not in (None, "off"):
             split_address(config.admin_listen)
     try:
-        check_url(config.remote_storage.url)
-    except ValueError as error:
-        raise ConfigError(f"remote_storage.url: {error}") from error
-    try:
         config.schema_registry.settings()
     except ValueError as error:
         raise ConfigError(f"schema_registry.url: {error}") from error
+    for name in "url", "restore_url":
+        try:
+            check_url(getattr(config.remote_storage, name))
+        except ValueError as error:
+            raise ConfigError(f"remote_storage.{name}: {error}") from error
+    if config.peers and config.remote_storage.restore_url and not config.remote_storage.url:
+        raise ConfigError("on a cluster, remote_storage.restore_url needs remote_storage.url too")
+    if config.backup.interval_ms and not config.remote_storage.url:
+        raise ConfigError("backup.interval_ms needs remote_storage.url, the store that holds the backups")
     with checking("peers"):
         peers = parse_peers(config.peers)
     with checking("node_id", "peers"):

@@ -134,7 +134,7 @@ _LONG = frozenset(
 FIELDS: Mapping[str, str] = {
     _NAMES.get(field, field.replace("_", ".")): field
     for field in BrokerConfig.__struct_fields__
-    if field not in ("limits", "remote_storage", "schema_registry", "security", "listeners")
+    if field not in ("limits", "remote_storage", "backup", "schema_registry", "security", "listeners")
 }
 """The fields of `BrokerConfig` by the names of their settings. Tables are not shown; `security` holds secrets."""
 

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from uuid import UUID
 
+from broker.backup.service import Backups
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.config.listeners import join_address
@@ -31,6 +32,8 @@ from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
+from broker.snapshots.calls import ControllerTerm
+from broker.snapshots.taker import SnapshotTaker
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond, RpcEndpoint
 from storage.io.clock import Periodic
@@ -86,6 +89,9 @@ class Controller:
         self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
         if record is None:
             store.apply([Put(keys.NODE, {"cluster_id": self.cluster_id})])
+        context = ControllerTerm(store, scheduler, topics, view, rpc, new_uuid)
+        self.snapshots = SnapshotTaker(context)
+        self.backups = Backups(context, self.snapshots, tiering.workers, self.cluster_id)
         self.registry = NodeRegistry(store, scheduler.now_ms)
         self.register_nodes()
         if view.has_peers:

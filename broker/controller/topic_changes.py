@@ -16,9 +16,9 @@ from uuid import UUID
 from broker.config import topic_names, topic_settings
 from broker.controller.writes import Done, commit, stored_topic
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
+from broker.metadata.backups import RESTORING_FIELD, SOURCE_FIELD, Restored
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
-from broker.metadata.restored import FIRST_GROUP_FIELD, REPORT_FIELD, Restored
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer
@@ -158,7 +158,7 @@ class ControllerTopics:
         except KafkaError as refused:
             done(refused)
             return
-        topic_id = restored.topic_id if restored else self._new_uuid()
+        topic_id = self._new_uuid()
         self._creating[name] = [done]
 
         def ops() -> list[Op]:
@@ -169,9 +169,9 @@ class ControllerTopics:
                 self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored)
             )
             if restored:
-                record[REPORT_FIELD] = restored.report
-                record[FIRST_GROUP_FIELD] = keys.parse_range(ranges[0].key)
-            return [Put(keys.topic(name), record, ABSENT), *ranges, *(restored.ops if restored else ())]
+                record |= {SOURCE_FIELD: list(restored.source), RESTORING_FIELD: list(range(partitions))}
+                ranges.append(Put(keys.log_starts(name), dict(enumerate(restored.start_offsets))))
+            return [Put(keys.topic(name), record, ABSENT), *ranges]
 
         def created(result: ReplicatedTopic | KafkaError) -> None:
             for one in self._creating.pop(name):
@@ -218,6 +218,34 @@ class ControllerTopics:
             self._uncommitted.append((group, record))
             self._count_uncommitted(record, 1)
             yield Put(keys.replicated_range(group), record.value(), ABSENT)
+
+    def replacement_ops(
+        self, group: int, lost: RangeRecord, base_term: int, starts: Mapping[int, int]
+    ) -> list[Op]:
+        """Return the writes that replace a lost range with an empty one. Raises KafkaError, StoreFailed.
+
+        Args:
+            starts: The offset at which each partition's new log begins.
+        """
+        first, last = lost.first, lost.last
+        factor = min(lost.factor, len(self._nodes()) - len(self._view.down_nodes()))
+        ((_, replicas),) = self._place(first, last - first + 1, factor, 1)
+        record = RangeRecord(
+            lost.topic,
+            lost.topic_id,
+            first,
+            last,
+            replicas,
+            self._scheduler.now_ms(),
+            wanted=lost.factor,
+            base_term=base_term,
+            loss_terms=((first, last, base_term),),
+            start_offsets=tuple(starts[index] for index in range(first, last + 1)),
+        )
+        return [
+            Delete(keys.replicated_range(group)),
+            Put(keys.replicated_range(self.new_group()), record.value(), ABSENT),
+        ]
 
     def _place(
         self, first: int, count: int, factor: int, max_ranges: int

@@ -233,6 +233,7 @@ class Monitor:
             ranges=tuple(probe.ranges()),
             problems=tuple(self.problems.active),
             throughput=tuple(self._history),
+            last_backup_ms=last.started_ms if (last := probe.tiering.catalog.backup.last) else None,
         )
 
     def describe_transactions(

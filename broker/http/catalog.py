@@ -98,6 +98,23 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             "ranges_under_replicated", "gauge", (), "Raft groups led by this node with a replica out of sync."
         ),
     ),
+    "Backups": (
+        Metric(
+            "backup_age_seconds",
+            "gauge",
+            (),
+            "The time since the newest complete backup began; +Inf without one.",
+        ),
+        Metric(
+            "backup_interval_seconds", "gauge", (), "The setting `backup.interval_ms`; 0 without a schedule."
+        ),
+        Metric(
+            "backup_size_bytes",
+            "gauge",
+            (),
+            "The size of the segments that the newest complete backup needs.",
+        ),
+    ),
     "Tiered storage": (
         Metric(
             "remote_size_bytes",

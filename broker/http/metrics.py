@@ -93,6 +93,7 @@ class Exporter:
             *self._requests(),
             *self._topics(visibility),
             *self._tiering(visibility),
+            *self._backups(status.now_ms),
             *self._transactions(status.now_ms),
         ]
         registry = CollectorRegistry()
@@ -173,6 +174,13 @@ class Exporter:
         yield "remote_downloaded_bytes_total", stats.downloaded_bytes
         yield "remote_cache_bytes", stats.cached_bytes
         yield "remote_errors_total", {("write",): stats.write_errors, ("read",): stats.read_errors}
+
+    def _backups(self, now_ms: int) -> Families:
+        tiering = self._context.monitor.probe.tiering
+        last = tiering.catalog.backup.last
+        yield "backup_age_seconds", max(0, now_ms - last.started_ms) / 1000 if last else math.inf
+        yield "backup_interval_seconds", tiering.backup_interval_ms / 1000
+        yield "backup_size_bytes", last.size_bytes if last else 0
 
     def _transactions(self, now_ms: int) -> Families:
         probe = self._context.monitor.probe

@@ -48,6 +48,7 @@ class Kind(enum.Enum):
     CLEANUP_FAILED = _Traits("cleanup_failed", "warning")
     REMOTE_WRITE_FAILED = _Traits("remote_write_failed", "warning", transient=True)
     REMOTE_READ_FAILED = _Traits("remote_read_failed", "warning", transient=True)
+    BACKUP_FAILED = _Traits("backup_failed", "warning")
     NODE_UNREACHABLE = _Traits("node_unreachable", "warning", transient=True)
     PEER_LINK_DEGRADED = _Traits("peer_link_degraded", "warning", transient=True)
     RANGE_LEADERLESS = _Traits("range_leaderless", "critical", transient=True)

@@ -108,6 +108,8 @@ class Call(Struct, eq=False):
     """Set by a handler whose wait the client can make arbitrarily long."""
     _built: int = 0
     """The nested messages of the response so far."""
+    charge_time: Callable[[float], None] | None = None
+    """Counts milliseconds against the caller's request time quota. Set for SealogSnapshot, if quotas apply."""
 
     @property
     def client_host(self) -> str:

@@ -89,6 +89,8 @@ class Gate:
                 return
             if call.api_key == ApiKey.PRODUCE:
                 self._charge(QuotaKind.PRODUCE_BYTES, call, call.size_bytes)
+            elif call.api_key == ApiKey.SEALOG_SNAPSHOT:
+                call.charge_time = partial(self._charge, QuotaKind.REQUEST_TIME, call)
             call.rewrites = (self._throttle,)
         is_restricted = access.authorizer.enabled and access.authorizer.restricts(call.caller)
         if is_restricted or access.audit.sink is not None or call.api_key == _SEALOG_CLUSTER:

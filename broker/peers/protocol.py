@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.peers import links, membership, ranges, shards, transactions, transfer
+from broker.peers import backups, links, membership, ranges, shards, snapshots, transactions, transfer
 from raftish.net.envelope import MessageCodec
 
 CODEC: Final = MessageCodec(
@@ -41,5 +41,15 @@ CODEC: Final = MessageCodec(
         transfer.ReplicaStatesRequest,
         transactions.TransactionMessages,
         transactions.AbortRequest,
+        snapshots.WatchRequest,
+        snapshots.PauseRequest,
+        snapshots.CaptureRequest,
+        snapshots.ResumeRequest,
+        snapshots.RangeEndsRequest,
+        snapshots.ShardStateRequest,
+        snapshots.Unwatch,
+        backups.CopyRangeRequest,
+        backups.FillRangeRequest,
+        backups.RestoreShardRequest,
     ]
 )

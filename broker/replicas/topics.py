@@ -16,8 +16,8 @@ from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
 from broker.config.topic_names import SHARDS_TOPIC
+from broker.metadata.backups import RESTORING_FIELD
 from broker.metadata.records import RangeRecord
-from broker.metadata.restored import FIRST_GROUP_FIELD
 from broker.metadata.topic import Rules
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
@@ -63,8 +63,8 @@ class ReplicatedTopic:
     groups: list[tuple[int, int]]
     """(Raft group id, last partition) of each range, in partition order."""
     partitions: list[Partition]
-    first_group: int = 0
-    """See `FIRST_GROUP_FIELD`."""
+    restoring: frozenset[int] = frozenset()
+    """The partitions that a restore is filling. Clients are told that they have no leader."""
 
     @property
     def range_count(self) -> int:
@@ -132,6 +132,10 @@ class RangeTopics:
         if topic is None or not 0 <= index < len(topic.partitions):
             raise KafkaError(ErrorCode.unknown_topic_or_partition)
         return topic.partitions[index]
+
+    def is_restoring(self, partition: Partition) -> bool:
+        topic = self._by_name.get(partition.topic)
+        return topic is not None and partition.index in topic.restoring
 
     def group_of(self, partition: Partition) -> int | None:
         """Return the Raft group of the partition's range, or None if the topic was deleted."""
@@ -243,7 +247,8 @@ class RangeTopics:
         elif config != topic.config:
             topic.config, topic.rules = config, self._rules(config)
             self._put_in_force(topic)
-        topic.first_group = record.get(FIRST_GROUP_FIELD, 0)
+        if RESTORING_FIELD in record:
+            topic.restoring = frozenset(record[RESTORING_FIELD])
         self._by_range_count[topic.range_count].discard(name)
         topic.groups = [(group, last) for _, last, group in groups]
         self._by_range_count[topic.range_count].add(name)

@@ -254,7 +254,7 @@ class RangesView:
         is_listed = known.leader == self.node_id or any(
             one.id == known.leader for one in self.members.brokers()
         )
-        leader = known.leader if is_listed else NO_NODE
+        leader = known.leader if is_listed and not self._topics.is_restoring(partition) else NO_NODE
         epoch = known.epoch
         if leader == NO_NODE:
             # Never -1, on which clients forget the epoch that they know. They ignore one that is merely too low.

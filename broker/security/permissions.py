@@ -20,7 +20,7 @@ from broker.security.screening import (
     topic_items,
 )
 from wire.acls import CLUSTER_NAME, Operation, ResourceType
-from wire.admin import cluster, inspection, layouts, multi_producer, restore
+from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots
 from wire.admin.private_answer import Answer
 from wire.errors import ErrorCode
 
@@ -93,8 +93,15 @@ def cluster_needs(request: cluster.Request) -> Needs:
     yield DESCRIBE if isinstance(request, cluster.Status) else ALTER, CLUSTER, CLUSTER_NAME
 
 
-def restore_needs(request: restore.Request) -> Needs:
-    yield ALTER, CLUSTER, CLUSTER_NAME
+def backup_needs(request: backups.Request) -> Needs:
+    yield DESCRIBE if isinstance(request, backups.ListBackups) else ALTER, CLUSTER, CLUSTER_NAME
+
+
+def snapshot_needs(request: snapshots.Request) -> Needs:
+    for topic in request.topics:
+        yield READ, TOPIC, topic
+    for group in request.groups:
+        yield DESCRIBE, GROUP, group
 
 
 def inspection_needs(request: inspection.Request) -> Needs:
@@ -158,7 +165,12 @@ INSPECT_API: Final = own_api(
 LAYOUT_API: Final = own_api(
     "Describe on the topic; Alter to change it", layout_needs, reads=(layouts.Describe,)
 )
-RESTORE_API: Final = own_api("Alter on the cluster", restore_needs, reads=(restore.ListBackups,))
+BACKUP_API: Final = own_api(
+    "Alter on the cluster; Describe to list the backups",
+    backup_needs,
+    reads=(backups.ListBackups, backups.VerifyBackup),
+)
+SNAPSHOT_API: Final = own_api("Read on each topic; Describe on each group", snapshot_needs)
 CLUSTER_API: Final = own_api(
     "Describe on the cluster, and on each topic to see its name; Alter to add, drain or remove a node",
     cluster_needs,

@@ -17,11 +17,12 @@ from typing import Any, Final
 from broker.config.security_config import SecurityConfig
 from broker.security.credentials import UserCredentials, parse_credentials
 from broker.security.quotas import QuotaEntity
+from txn import keys
 from txn.store import Delete, MetaStore, Put
 from wire.acls import Acl
 
-SECURITY: Final = "/security/"
-USERS: Final = SECURITY + "user/"
+SECURITY: Final = keys.SECURITY
+USERS: Final = keys.USERS
 ACLS: Final = SECURITY + "acl/"
 QUOTAS: Final = SECURITY + "quota/"
 

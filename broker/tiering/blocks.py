@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import struct
 from array import array
 from bisect import bisect_left
 from typing import Final
@@ -15,9 +14,6 @@ from storage.tiered.reader import read_blocks, split_batches
 from txn.participant.partition import Slice
 from wire.records.batch import control_batch, parse_header
 
-_LEADER_EPOCH: Final = struct.Struct(">i")
-_LEADER_EPOCH_AT: Final = 12
-"""The position in a batch. The batch's CRC does not cover the field."""
 _OVERHEAD_BYTES: Final = 1_024
 _BYTES_PER_BATCH: Final = 17
 
@@ -51,16 +47,6 @@ class CachedBlock:
 
     def has_batches_from(self, offset: int) -> bool:
         return bool(self._last_offsets) and self._last_offsets[-1] >= offset
-
-    def forget_leader_epochs(self) -> None:
-        """Set the batches' leader epochs to -1 (unknown).
-
-        Batches from before a restore have the old cluster's epochs, which may be higher than the current leader's.
-        """
-        data = bytearray(self._data)
-        for position in self._positions[:-1]:
-            _LEADER_EPOCH.pack_into(data, position + _LEADER_EPOCH_AT, -1)
-        self._data = memoryview(bytes(data))
 
     def fetch(self, offset: int, *, read_committed: bool, max_bytes: int, at_least_one: bool) -> Slice:
         """Like `Partition.fetch`, up to the end of the block."""
@@ -100,10 +86,8 @@ class CachedBlock:
         return Slice(records, size, self._last_offsets[-1] + 1 if records else -1)
 
 
-def load_block(
-    directory: str, manifest: str, version: int, partition: int, offset: int, bucket: Bucket
-) -> CachedBlock:
-    """Read the block that contains `offset`, or the first one after it. `version` is that of the topic's record."""
+def load_block(directory: str, manifest: str, partition: int, offset: int, bucket: Bucket) -> CachedBlock:
+    """Read the block that contains `offset`, or the first one after it."""
     log = bucket.log(directory, manifest)
     for entry, _ in log.segments(partition, offset):
         stored = log.index(entry).partitions[partition]
@@ -111,8 +95,5 @@ def load_block(
             if block.end > offset:
                 data = bytes(read_blocks(bucket.store, layout.data_key(directory, entry.name), [block]))
                 aborted = tuple(one for one in stored.aborted if one[2] >= block.start and one[1] < block.end)
-                found = CachedBlock(min(offset, block.start), block.end, data, aborted)
-                if layout.version_of(entry.name) >> layout.OWNER_SHIFT < version >> layout.OWNER_SHIFT:
-                    found.forget_leader_epochs()
-                return found
+                return CachedBlock(min(offset, block.start), block.end, data, aborted)
     return CachedBlock(offset, log.manifest.partitions[partition].end)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from uuid import UUID
 
+from broker.metadata.backups import BackupRecord
 from broker.metadata.topic import TopicView
 from broker.tiering.records import RemoteRecord, is_tiered
 from raftish.tasks import Signal
@@ -25,9 +26,16 @@ class Catalog:
         self.enabled: dict[str, UUID] = {}
         self.changed = Signal()
         self._find_topic = find_topic
+        self._store: MetaStore | None = None
+
+    @property
+    def backup(self) -> BackupRecord:
+        """The committed record, which is at least as new as `records`."""
+        return BackupRecord.stored(self._store) if self._store is not None else BackupRecord()
 
     def watch(self, store: MetaStore) -> None:
         """Follow the committed records of `store`."""
+        self._store = store
         store.watch(self._on_records, prefix=keys.TIERED)
         store.watch(self._on_topics, prefix=keys.TOPICS)
 

@@ -25,7 +25,7 @@ class Workers(Protocol):
         """Run a job that a client waits for. Several may run at once."""
 
     def write(self, job: Callable[[Bucket], T], done: Callable[[T | Failure], None]) -> None:
-        """Run a background job, which must be picklable. The caller runs one at a time."""
+        """Run a background job, which must be picklable. Such jobs run one at a time."""
 
 
 class JobFailed(Exception):
@@ -50,6 +50,7 @@ class Engine(Protocol):
     """The local logs and the metadata store."""
 
     rpc: RpcEndpoint
+    cluster_id: Callable[[], str]
     controller_store: Callable[[], MetaStore | None]
     """Returns the writable metadata store if this node is the controller."""
 

@@ -23,6 +23,7 @@ from storage.tiered.reader import RemoteLog
 from storage.tiered.upload import BLOCK_BYTES
 from txn.participant.partition import Partition, Slice
 from wire.errors import ErrorCode, KafkaError
+from wire.records.batch import NO_PRODUCER_EPOCH, NO_PRODUCER_ID, NO_TIMESTAMP, control_batch
 
 T = TypeVar("T")
 
@@ -90,6 +91,10 @@ class RemoteReads:
                 self._prefetch(partition, block.end)
                 return found
             offset = block.end
+            if offset == partition.readable_end(read_committed=read_committed):
+                # The log ends on offsets without records, and the consumer's position has to reach that end.
+                control = control_batch(offset - 1, -1, NO_PRODUCER_ID, NO_PRODUCER_EPOCH, NO_TIMESTAMP)
+                return Slice([control], len(control), offset)
         return partition.fetch(
             min(offset, partition.readable_end(read_committed=read_committed)),
             read_committed=read_committed,
@@ -162,9 +167,7 @@ class RemoteReads:
             # Above `end`, this node's metadata is behind its replica. The fetch is repeated when its wait is over.
             elif record is not None and record.start(partition.index) <= offset < record.end(partition.index):
                 self._running.add(load)
-                job = partial(
-                    load_block, record.directory, record.manifest, record.version, partition.index, offset
-                )
+                job = partial(load_block, record.directory, record.manifest, partition.index, offset)
                 self._workers.read(job, partial(self._loaded, load, record.manifest))
 
     def _on_timer(self) -> None:

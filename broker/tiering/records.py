@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from broker.config.topic_settings import REMOTE_STORAGE_ENABLE
 from broker.peers.ranges import CommitManifest
-from storage.tiered.manifest import OWNER_SHIFT, Manifest, next_owner, topic_directory, version_of
+from storage.tiered.manifest import OWNER_SHIFT, topic_directory, version_of
 from txn import keys
 from txn.store import Delete, MetaStore, Op, Put, StoreFailed
 from wire.errors import KafkaError
@@ -47,6 +47,8 @@ class RemoteRecord(msgspec.Struct, frozen=True, kw_only=True):
     recovered_ends: list[int] = msgspec.field(default_factory=list)
     """Set by an unsafe recovery: the offsets that it reuses start here. Tiering is suspended until a leader has found
     that the bucket holds none of them."""
+    deleted_ms: int = 0
+    """When the bucket was told of the topic's deletion, which begins `remote_storage.deletion_grace_ms`."""
 
     @classmethod
     def of(cls, value: Any) -> RemoteRecord:
@@ -58,7 +60,7 @@ class RemoteRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def has_own_manifest(self) -> bool:
-        """False before the first manifest, and while the record names the one from before a restore or recovery."""
+        """False before the first manifest, and while the record names the one from before a recovery or rebuild."""
         return self.manifest != "" and version_of(self.manifest) == self.version
 
     def start(self, partition: int) -> int:
@@ -137,10 +139,13 @@ def is_deleted(store: MetaStore, record: RemoteRecord) -> bool:
     return topic is None or topic.value["id"] != record.topic_id
 
 
+def note_deletion(store: MetaStore, record: RemoteRecord, now_ms: int) -> None:
+    _apply(store, replace(record, deleted_ms=now_ms).put())
+
+
 def forget(store: MetaStore, record: RemoteRecord) -> None:
-    """Delete the record of a deleted topic, unless the topic has been restored meanwhile."""
-    if is_deleted(store, record):
-        _apply(store, Delete(keys.tiered(record.topic_id)))
+    """Delete the record of a deleted topic. The cluster never touches the topic's objects again."""
+    _apply(store, Delete(keys.tiered(record.topic_id)))
 
 
 def after_unsafe_recovery(record: RemoteRecord, ends: Sequence[int]) -> RemoteRecord:
@@ -180,20 +185,6 @@ def uploaded_only(store: MetaStore, topic_id: bytes, offsets: Mapping[int, int])
     return {index: offset for index, offset in offsets.items() if offset <= known.end(index)}
 
 
-def restore_op(manifest: Manifest, name: str) -> Op:
-    """Return the operation that adopts a remote log, for the batch that creates its topic.
-
-    The topic must have the manifest's name, id and partition count, and `remote.storage.enable=true`. Each local log
-    must start at its partition's `end`.
-
-    Args:
-        name: The manifest's name, from `storage.tiered.reader.latest_commit`.
-    """
-    return RemoteRecord(
-        topic=manifest.topic,
-        topic_id=manifest.topic_id.bytes,
-        version=next_owner(manifest.version),
-        manifest=name,
-        starts=[state.start for state in manifest.partitions],
-        ends=[state.end for state in manifest.partitions],
-    ).put()
+def after_rebuild(record: RemoteRecord) -> RemoteRecord:
+    """Skip a version, so that a manifest which a lost range's leader had staged can no longer be committed."""
+    return replace(record, version=record.version + 1, digest=0)

@@ -56,6 +56,7 @@ class Tiering:
         new_uuid: Callable[[], UUID],
     ) -> None:
         self.workers = workers = workers or _NoStore(scheduler)
+        self.backup_interval_ms = config.backup.interval_ms
         self._engine = engine
         self._node = f"node {config.node_id}"
         self.catalog = Catalog(engine.topic)
@@ -73,6 +74,8 @@ class Tiering:
             for topic, reason in failures.items():
                 message = f"{self._node} cannot {action} the remote log of {topic}: {reason}"
                 yield Finding(kind, f"{topic} on {self._node}", message)
+        if self.backup_interval_ms and (failure := self.catalog.backup.failure):
+            yield Finding(Kind.BACKUP_FAILED, "backup", f"the last backup failed: {failure}")
 
     def stats(self) -> TieringStats:
         remote_bytes: dict[str, int] = {}

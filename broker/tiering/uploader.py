@@ -107,9 +107,10 @@ class Uploader:
         catalog, interval_ms = self._catalog, self._config.remote_storage.interval_ms
         delay_ms = interval_ms
         while True:
-            # A node that has never had a tiered topic runs no timer.
-            while not (catalog.enabled or catalog.records or self._deletions.sweep_ms):
+            # A node without tiered topics runs no timer.
+            while not (catalog.enabled or catalog.records):
                 self._progress.clear()
+                self._deletions.failure = None
                 await catalog.changed.wait()
             await sleep(self._scheduler, delay_ms)
             began_ms, jobs_before = self._scheduler.monotonic_ms(), self._jobs
@@ -171,7 +172,7 @@ class Uploader:
             return maintains and await self._resume(record)
         if topic.rules.tiered:
             self._apply_local_retention(topic, log, record, progress)
-        # After a restore, the first manifest fences the previous cluster, so it must not wait for an upload.
+        # After a recovery, the first manifest fences the previous cluster, so it must not wait for an upload.
         if progress.uploaded is None and topic.rules.uploads and record.has_own_manifest:
             try:
                 progress.uploaded = await self._upload(log, record)
@@ -197,11 +198,15 @@ class Uploader:
         if record.manifest not in ("", progress.published):
             await self._run(partial(jobs.publish, record.directory, record.manifest))
             progress.published = record.manifest
-        if maintains and record.manifest not in ("", progress.swept) and self._is_due(progress.sweep_ms):
+        if maintains and record.manifest not in ("", progress.swept) and self._may_delete(progress.sweep_ms):
             began_ms = self._scheduler.monotonic_ms()
-            await self._run(partial(jobs.sweep, record.directory, record.manifest))
-            progress.swept, progress.sweep_ms = record.manifest, self._next_sweep_ms(began_ms)
+            if await self._run(partial(jobs.sweep, record.directory, record.manifest)):
+                progress.swept = record.manifest
+            progress.sweep_ms = self._next_sweep_ms(began_ms)
         return has_more
+
+    def _may_delete(self, due_ms: int) -> bool:
+        return self._is_due(due_ms) and not self._catalog.backup.is_running
 
     async def _resume(self, record: RemoteRecord) -> bool:
         job = partial(jobs.resume, record.directory, record.manifest, record.version, record.recovered_ends)
@@ -356,26 +361,39 @@ class Uploader:
         return False
 
     async def _purge_deleted_topics(self) -> None:
-        """On the controller, delete the objects of deleted topics, and then their records."""
+        """On the controller, delete the objects of deleted topics after their grace period, and then their records."""
+        due_ms, began_ms = self._deletions.sweep_ms, self._scheduler.monotonic_ms()
+        deleted_before_ms = self._scheduler.now_ms() - self._config.remote_storage.deletion_grace_ms
         for topic_id in list(self._catalog.records):
             # Looked up only now, because a manifest may have been committed while an earlier topic was purged.
             record = self._catalog.records.get(topic_id)
-            if record is not None and self._engine.topic(topic_id) is None and await self._is_deleted(record):
-                if record.recovered_ends:
-                    logger.warning(
-                        "%s is kept, because it may hold what the unsafe recovery lost", record.directory
-                    )
-                elif await self._run(partial(jobs.purge, record.directory, record.manifest)):
+            if record is None or self._engine.topic(topic_id) or self._engine.controller_store() is None:
+                continue
+            if not record.deleted_ms:
+                if await self._is_deleted(record):
+                    await self._mark_deleted(record)
+            elif record.deleted_ms <= deleted_before_ms and self._may_delete(due_ms):
+                job = partial(
+                    jobs.purge, record.directory, record.manifest, self._engine.cluster_id(), topic_id
+                )
+                if not await self._run(job):
+                    self._deletions.sweep_ms = self._next_sweep_ms(began_ms)
+                elif (store := self._engine.controller_store()) is not None:
                     logger.info("the remote log of the deleted topic %s is deleted", record.topic)
-                else:
-                    logger.warning("%s is kept, because another cluster has written to it", record.directory)
-                self._deletions.sweep_ms = self._next_sweep_ms(self._scheduler.monotonic_ms())
-                if (store := self._engine.controller_store()) is not None:
                     records.forget(store, record)
-        if self._engine.controller_store() is not None and self._is_due(self._deletions.sweep_ms):
-            began_ms = self._scheduler.monotonic_ms()
-            await self._run(jobs.purge_leftovers)
-            self._deletions.sweep_ms = self._next_sweep_ms(began_ms)
+
+    async def _mark_deleted(self, record: RemoteRecord) -> None:
+        reason = ""
+        if record.recovered_ends:
+            reason = "it may hold what the unsafe recovery lost"
+        elif not await self._run(partial(jobs.mark_deleted, record.directory, record.manifest)):
+            reason = "another cluster has written to it"
+        store = self._engine.controller_store()
+        if store is not None and reason:
+            logger.warning("%s is kept, because %s", record.directory, reason)
+            records.forget(store, record)
+        elif store is not None:
+            records.note_deletion(store, record, self._scheduler.now_ms())
 
     async def _is_deleted(self, record: RemoteRecord) -> bool:
         """Whether this node is the controller, and the topic's deletion is durable."""

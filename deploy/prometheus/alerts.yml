@@ -115,6 +115,22 @@ groups:
           summary: "Uploads of topic {{ $labels.topic }} on {{ $labels.instance }} do not catch up."
           runbook: remote_write_failed
 
+      - alert: SealogBackupFailed
+        expr: max by (job) (sealog_problems{kind="backup_failed"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Scheduled backups fail. The earlier ones are still valid."
+          runbook: backup_failed
+
+      - alert: SealogBackupOld
+        expr: min by (job) (sealog_backup_age_seconds) > 2 * max by (job) (sealog_backup_interval_seconds > 0)
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The newest backup is older than two backup intervals, or there is none."
+          runbook: backup_failed
+
       - alert: SealogRemoteReadFailed
         expr: sealog_problems{kind="remote_read_failed"} > 0
         for: 2m

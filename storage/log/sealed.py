@@ -11,7 +11,7 @@ A running broker may delete a segment at any time, but one that is already open 
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import PurePath
 from types import TracebackType
 from typing import Any
@@ -24,6 +24,7 @@ from storage.log.partition_transactions import PartitionTransactions
 from storage.log.reader import EXTENT_BYTES, Skip, StoredBatch
 from storage.segment.cache import SegmentCache
 from storage.segment.format import CorruptLog, HeaderBlock
+from storage.segment.index import decode_arrays
 from storage.segment.log_starts import LogStarts, read_log_starts
 from storage.segment.producers import ProducerBudget, ProducerStates
 from storage.segment.scan import ScannedEntry, scan_sealed
@@ -31,6 +32,18 @@ from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.sidecar import Sidecar, read_sidecar
 from wire.errors import KafkaError
 from wire.records.batch import check_crc, parse_header
+
+UnsealedIndex = list[tuple[list[Any], bytes]]
+"""The summary and the arrays of each partition's index, which can be sent to another process."""
+
+
+def index_of_unsealed(segment: Segment, partitions: Iterable[int]) -> UnsealedIndex | None:
+    """Return what `SealedSegment` needs to read these partitions of a segment, or None if it has a footer."""
+    if segment.state == "SEALED":
+        return None
+    return [
+        (segment.indexes[number].summary(), segment.indexes[number].encode_blob()) for number in partitions
+    ]
 
 
 class NotSealed(Exception):
@@ -44,8 +57,12 @@ class NotResolved(Exception):
 class SealedSegment:
     """A read-only sealed segment. Close it, or use it as a context manager."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
+    def __init__(self, disk: Disk, path: str, index: UnsealedIndex | None = None) -> None:
         """Open the segment at `path`, relative to the disk's root. See also `open_sealed`.
+
+        Args:
+            index: Stands in for the footer of a file that is still being written. Only `batches` works then, and only
+                up to the high watermarks.
 
         Raises:
             NotSealed: The file has no footer.
@@ -55,7 +72,14 @@ class SealedSegment:
         self._disk = disk
         self._segment = Segment.open_path(disk, path, SegmentCache())
         self._settled: Sidecar | CorruptLog | None = None
-        if self._segment.state != "SEALED":
+        if self._segment.state != "SEALED" and index is not None:
+            for summary, blob in index:
+                extent = PartitionIndex.from_summary(self._segment, summary)
+                decode_arrays(
+                    blob, extent.runs, extent.bases, extent.positions, extent.sizes, extent.timestamps
+                )
+                self._segment.indexes[extent.partition] = extent
+        elif self._segment.state != "SEALED":
             self._segment.close()
             raise NotSealed(f"{path}: it has no footer, so it is not sealed")
         # Read the sidecar now, because the broker may delete both files later.
@@ -134,15 +158,15 @@ class SealedSegment:
         """Yield all batch entries in file order."""
         return (entry for entry in scan_sealed(self._segment) if isinstance(entry, ScannedEntry))
 
-    def batches(self, partition: int, from_offset: int = 0) -> Iterator[StoredBatch]:
+    def batches(self, partition: int, from_offset: int = 0, end: int | None = None) -> Iterator[StoredBatch]:
         """Yield a partition's batches, including aborted ones, from the one that contains `from_offset`.
 
-        Raises KeyError if the partition is not in `partitions`.
+        No batch reaches the offset `end`. Raises KeyError if the partition is not in `partitions`.
         """
         log = self._log(partition)
         start = min(max(from_offset, log.log_start_offset), log.end_offset)
         try:
-            for batch in reader.walk(log, start, log.end_offset, EXTENT_BYTES):
+            for batch in reader.walk(log, start, log.end_offset if end is None else end, EXTENT_BYTES):
                 start = batch.base_offset
                 check_crc(batch.data, parse_header(batch.data))
                 yield batch

@@ -7,7 +7,7 @@ module knows where it wrote and how the range voted. See docs/design.md, "Resolu
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 
 import msgpack
 from msgspec import Struct
@@ -26,6 +26,10 @@ class _Producer(Struct, eq=False, gc=False):
     unresolved: int = 0
     last_offsets: dict[int, int] = {}
     """By partition: where its last transactional batch ends."""
+
+
+Writes = tuple[TxnKey, Mapping[int, tuple[int, ...]]]
+"""A transaction, and by partition the first and last offset of each stretch of its batches."""
 
 
 class _Unresolved(Struct, eq=False, gc=False):
@@ -47,7 +51,7 @@ class RangeTransactions:
     Pass in the committed entries in log order, through `add_batch` and `apply`.
     """
 
-    __slots__ = ("_partitions", "_producers", "_unresolved", "released")
+    __slots__ = ("_partitions", "_producers", "_unresolved", "observers", "released")
 
     def __init__(self, partitions: Mapping[int, PartitionTransactions]) -> None:
         self._partitions = partitions
@@ -55,6 +59,8 @@ class RangeTransactions:
         self._producers: dict[int, _Producer] = {}
         self.released: dict[int, None] = {}
         """The partitions whose last stable offset an Outcomes entry may have moved. The owner clears it."""
+        self.observers: dict[object, Callable[[Writes], None]] = {}
+        """By their owners: functions that get each transaction as it is resolved."""
 
     # Committed entries.
 
@@ -106,6 +112,9 @@ class RangeTransactions:
             transaction = self._unresolved.pop(key, None)
             if transaction is None:
                 continue
+            if self.observers:
+                for observer in self.observers.values():
+                    observer((key, transaction.writes))
             transaction.producer.unresolved -= 1
             if not transaction.producer.unresolved:
                 del self._producers[key[0]]
@@ -147,6 +156,9 @@ class RangeTransactions:
     def unresolved(self) -> Collection[TxnKey]:
         """Return a live view of the unresolved transactions."""
         return self._unresolved.keys()
+
+    def unresolved_writes(self) -> list[Writes]:
+        return [(key, transaction.writes) for key, transaction in self._unresolved.items()]
 
     def undecided_within(self, partition: int, first: int, last: int) -> list[TxnKey]:
         """Return the transactions that hold back a partition's readers and whose offsets overlap `first`..`last`."""

@@ -10,9 +10,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Sequence
 from typing import Final
+from uuid import UUID
 
 from msgspec.structs import replace
 
+from storage.tiered import backups
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Entry, Extent, Manifest, Page, PartitionState
 from storage.tiered.reader import RemoteLog, latest_commit
@@ -27,7 +29,7 @@ _NAME: Final = re.compile(
 
 
 class Fenced(StoreError):
-    """Another cluster has restored the topic from this bucket, and now owns its objects."""
+    """Another cluster was formed from this one by an unsafe recovery, and now owns the topic's objects."""
 
 
 class Superseded(StoreError):
@@ -111,17 +113,19 @@ def _summarize(entries: Sequence[Entry]) -> tuple[Extent, ...]:
 
 
 def check_owner(store: ObjectStore, directory: str, version: int) -> str | None:
-    """Return the latest commit. Raise `Fenced` if another cluster has restored the topic since manifest `version`."""
+    """Return the latest commit. Raise `Fenced` if another cluster has taken over the topic since manifest `version`."""
     latest = latest_commit(store, directory)
     if latest is not None and layout.version_of(latest) >> layout.OWNER_SHIFT > version >> layout.OWNER_SHIFT:
-        raise Fenced(f"{directory} was restored by another cluster, so this cluster no longer writes to it")
+        raise Fenced(
+            f"{directory} was taken over by a recovered cluster, so this cluster no longer writes to it"
+        )
     return latest
 
 
 def check_unwritten(store: ObjectStore, directory: str, version: int) -> None:
     """Like `check_owner`, but also raise `Superseded` if manifest `version` has been committed already.
 
-    Two restores of one manifest, or two copies of a data directory, have the same owner number. If both committed,
+    Two copies of a data directory have the same owner number. If both committed,
     each one's sweep would delete the other's objects.
     """
     latest = check_owner(store, directory, version)
@@ -136,22 +140,31 @@ def publish(store: ObjectStore, directory: str, name: str) -> None:
     store.put(layout.commit_key(directory, name), [])
 
 
-def sweep(log: RemoteLog, name: str) -> int:
-    """Delete the objects that neither the committed manifest `name` nor any later one can need. Returns their number.
+def sweep(log: RemoteLog, name: str) -> bool:
+    """Delete the objects that neither the committed manifest `name` nor any later one can need.
 
-    This is safe with any committed manifest, however old, so a deposed leader may run it.
+    This is safe with any committed manifest, however old, so a deposed leader may run it. The caller must have seen
+    a moment after that commit at which no backup was running.
+
+    Returns:
+        False if a backup keeps some of them, so that the sweep has to be repeated.
     """
     store, directory, manifest = log.store, log.directory, log.manifest
     publish(store, directory, name)
     candidates = [key for key in store.keys(directory) if _is_decided(manifest, key.removeprefix(directory))]
-    # After the listing, so that it cannot contain objects of a cluster that restored the topic meanwhile.
+    # After the listing, so that it cannot contain objects of a cluster that took over the topic meanwhile.
     check_owner(store, directory, manifest.version)
     needed = {layout.commit_key(directory, name), layout.manifest_key(directory, name)}
     for entry in log.walk(lambda _: True):
         needed.update((layout.entry_key(directory, entry), layout.data_key(directory, entry.name)))
-    garbage = sorted(key for key in candidates if key not in needed)  # commits sort before their manifests
-    store.delete(garbage)
-    return len(garbage)
+    return _delete_unless_backed_up(store, set(candidates) - needed, manifest.cluster_id, manifest.topic_id)
+
+
+def _delete_unless_backed_up(store: ObjectStore, keys: set[str], cluster_id: str, topic_id: UUID) -> bool:
+    has_segments = any("/segments/" in key for key in keys)
+    kept = keys & backups.needed_of_topic(store, cluster_id, topic_id) if has_segments else set()
+    store.delete(sorted(keys - kept))  # commits sort before their manifests
+    return not kept
 
 
 # fault point: tiering.is-decided
@@ -167,24 +180,28 @@ def _is_decided(manifest: Manifest, key: str) -> bool:
     return int(parsed[4]) < manifest.partitions[int(parsed[3])].end
 
 
-def purge(store: ObjectStore, directory: str, name: str) -> bool:
-    """Mark a topic as deleted, and delete its objects, unless another cluster uses them. Returns whether it did.
+def mark_deleted(store: ObjectStore, directory: str, name: str) -> bool:
+    """Tell readers of the bucket that a topic is deleted, unless another cluster uses it. Returns whether it did.
 
     Args:
-        name: The last manifest that this cluster has committed or restored, or "" if there is none. Any other commit
-            that is not older comes from another cluster.
+        name: The last manifest that this cluster has committed, or "" if there is none. Any other commit that is not
+            older comes from another cluster.
     """
-    latest = latest_commit(store, directory) or name
-    if latest != name and (not name or layout.version_of(latest) >= layout.version_of(name)):
+    if not _is_own(store, directory, name):
         return False
+    if name:
+        publish(store, directory, name)
     store.put(layout.deleted_key(directory), [])
-    store.delete(sorted(store.keys(directory)))
     return True
 
 
-def purge_leftovers(store: ObjectStore) -> None:
-    """Delete what deposed leaders uploaded to topics after those were purged."""
-    deleted = set(store.keys(layout.DELETED))
-    for name in store.directories(layout.TOPICS) if deleted else ():
-        if layout.DELETED + name in deleted:
-            store.delete(sorted(store.keys(f"{layout.TOPICS}{name}/")))
+def purge(store: ObjectStore, directory: str, name: str, cluster_id: str, topic_id: UUID) -> bool:
+    """Delete the objects of a topic that `mark_deleted` has marked. Returns False if a backup keeps some of them."""
+    if not _is_own(store, directory, name):
+        return True
+    return _delete_unless_backed_up(store, set(store.keys(directory)), cluster_id, topic_id)
+
+
+def _is_own(store: ObjectStore, directory: str, name: str) -> bool:
+    latest = latest_commit(store, directory) or name
+    return latest == name or (bool(name) and layout.version_of(latest) < layout.version_of(name))

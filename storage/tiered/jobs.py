@@ -32,6 +32,8 @@ class Bucket(NamedTuple):
     store: ObjectStore
     disk: Disk
     load: Callable[[str, type[Any]], Any] | None = None
+    source: ObjectStore | None = None
+    """The store at `remote_storage.restore_url`."""
 
     def log(self, directory: str, name: str) -> RemoteLog:
         """Open the manifest called `name`."""
@@ -261,13 +263,23 @@ def publish(directory: str, name: str, bucket: Bucket) -> None:
     commits.publish(bucket.store, directory, name)
 
 
-def sweep(directory: str, name: str, bucket: Bucket) -> int:
+def sweep(directory: str, name: str, bucket: Bucket) -> bool:
     return commits.sweep(bucket.log(directory, name), name)
 
 
-def purge(directory: str, name: str, bucket: Bucket) -> bool:
-    return commits.purge(bucket.store, directory, name)
+def mark_deleted(directory: str, name: str, bucket: Bucket) -> bool:
+    return commits.mark_deleted(bucket.store, directory, name)
 
 
-def purge_leftovers(bucket: Bucket) -> None:
-    commits.purge_leftovers(bucket.store)
+def purge(directory: str, name: str, cluster_id: str, topic_id: UUID, bucket: Bucket) -> bool:
+    return commits.purge(bucket.store, directory, name, cluster_id, topic_id)
+
+
+def copy(plan: Upload, bucket: Bucket) -> Entry:
+    """Upload for a backup, whose directory no other cluster writes to."""
+    return upload_segment(bucket.store, bucket.disk, plan)
+
+
+def on_store(function: Callable[..., T], args: Sequence[Any], is_own: bool, bucket: Bucket) -> T:
+    """Call `function(store, *args)` with the cluster's own store, or with the one to restore from."""
+    return function(bucket.store if is_own or bucket.source is None else bucket.source, *args)

@@ -30,7 +30,7 @@ DELETED: Final = "deleted/"
 NAME_CHARACTERS: Final = 222
 """A topic's directory has this much of its name, because file systems and MinIO allow 255 bytes per key component."""
 OWNER_SHIFT: Final = 32
-"""A restore or an unsafe recovery increments the version's bits above this one, which fences the previous cluster."""
+"""An unsafe recovery increments the version's bits above this one, which fences the previous cluster."""
 
 T = TypeVar("T")
 
@@ -145,7 +145,7 @@ class _Envelope(Struct):
     body: msgspec.Raw
 
 
-def encode(document: Manifest | Page | SegmentIndex) -> bytes:
+def encode(document: Struct) -> bytes:
     body = msgspec.json.encode(document)
     return msgspec.json.encode(_Envelope(FORMAT_VERSION, crc32c(body), msgspec.Raw(body)))
 
@@ -203,6 +203,10 @@ def manifest_key(directory: str, name: str) -> str:
 def entry_key(directory: str, entry: Entry) -> str:
     """Return the key of an entry's `Page` or `SegmentIndex`."""
     return f"{directory}{'pages' if entry.level else 'segments'}/{entry.name}.json"
+
+
+def index_key(directory: str, name: str) -> str:
+    return entry_key(directory, Entry(name, 0, ()))
 
 
 def data_key(directory: str, name: str) -> str:

@@ -70,11 +70,11 @@ def latest_commit(store: ObjectStore, directory: str) -> str | None:
     return max(filter(_COMMIT_NAME.fullmatch, names), default=None)
 
 
-def load_manifest(store: ObjectStore, directory: str) -> Manifest | None:
+def load_manifest(store: ObjectStore, directory: str, *, even_if_deleted: bool = False) -> Manifest | None:
     """Return the current manifest in a `topic_directory`, or None if there is none or the topic was deleted."""
     for attempts_left in reversed(range(_LOAD_ATTEMPTS)):
         name = latest_commit(store, directory)
-        if name is None or is_deleted(store, directory):
+        if name is None or (not even_if_deleted and is_deleted(store, directory)):
             return None
         try:
             return read_document(store, layout.manifest_key(directory, name), Manifest)
@@ -261,7 +261,7 @@ def download(
         segment: `Entry.name`.
         committed: Omit aborted batches, as a read_committed consumer does.
     """
-    index = read_document(store, layout.entry_key(directory, Entry(segment, 0, ())), SegmentIndex)
+    index = read_document(store, layout.index_key(directory, segment), SegmentIndex)
     stored = index.partitions[partition]
     groups: list[list[Block]] = []
     for block in stored.blocks:

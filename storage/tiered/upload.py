@@ -1,4 +1,4 @@
-"""Copies a sealed, resolved segment to the bucket.
+"""Copies a segment to the bucket: a sealed, resolved one for tiered storage, or any part of one for a backup.
 
 The copy groups the batches by partition, so that reading one partition takes one ranged request and transfers no
 other partition's data. Every batch's CRC is checked on the way out, and the copy is read back and checked too. The
@@ -14,7 +14,7 @@ from crc32c import crc32c
 
 from storage.io.disk import Disk
 from storage.log.reader import StoredBatch
-from storage.log.sealed import SealedSegment
+from storage.log.sealed import SealedSegment, UnsealedIndex
 from storage.segment.format import CorruptLog
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Block, Entry, Extent, PartitionBlocks, SegmentIndex
@@ -44,9 +44,10 @@ class Upload(NamedTuple):
 
     Attributes:
         path: The local file, relative to the disk's root.
-        directory: The topic's directory in the bucket.
+        directory: The topic's or the backup's directory in the bucket.
         version: The version of the topic's manifest when the upload was planned.
         nonce: Random hexadecimal digits that no other upload uses.
+        unsealed: Needed if the file is still being written.
     """
 
     path: str
@@ -54,6 +55,7 @@ class Upload(NamedTuple):
     version: int
     nonce: str
     partitions: Mapping[int, PartitionUpload]
+    unsealed: UnsealedIndex | None = None
 
 
 def upload_segment(store: ObjectStore, disk: Disk, upload: Upload) -> Entry:
@@ -85,7 +87,7 @@ def upload_segment(store: ObjectStore, disk: Disk, upload: Upload) -> Entry:
             local_errors.append(error)
             raise
 
-    with SealedSegment(disk, upload.path) as segment:
+    with SealedSegment(disk, upload.path, upload.unsealed) as segment:
         header = segment.header
         try:
             store.put(key, chunks(segment))
@@ -120,9 +122,9 @@ def put_verified(store: ObjectStore, key: str, data: bytes) -> None:
 def _blocks(segment: SealedSegment, partition: int, wanted: PartitionUpload) -> Iterator[list[StoredBatch]]:
     block: list[StoredBatch] = []
     size_bytes = 0
-    for batch in segment.batches(partition, max(wanted.start, wanted.local_start)):
+    for batch in segment.batches(partition, max(wanted.start, wanted.local_start), wanted.end):
         if len(batch.data) == BATCH_HEADER_SIZE:
-            continue  # emptied by compaction before the topic was tiered
+            continue  # left by compaction or by a restore
         if block and (size_bytes + len(batch.data) > BLOCK_BYTES or len(block) >= BLOCK_BATCHES):
             yield block
             block, size_bytes = [], 0

@@ -1,7 +1,7 @@
 """The process that runs a broker's writes to the object store: `python -m storage.tiered.worker`.
 
 A separate, low-priority process keeps checksums, TLS and copying from competing with the event loop for the
-interpreter lock. It reads frames from stdin, each an 8-byte size and a pickle: first (data directory, URL, options),
+interpreter lock. It reads frames from stdin, each an 8-byte size and a pickle: first (data directory, URLs, options),
 then one job at a time. It answers each job with one frame, and exits when the broker closes the pipe.
 """
 
@@ -40,13 +40,17 @@ def main() -> None:
     signal.signal(
         signal.SIGINT, signal.SIG_IGN
     )  # Ctrl-C reaches the whole process group; the broker ends this one.
-    root, url, options = _receive()
+    root, url, restore_url, options = _receive()
     disk = RealDisk(root, lambda callback, *args: callback(*args), make=False)
     bucket: jobs.Bucket | None = None
     while True:
         job = _receive()
         try:
-            bucket = bucket or jobs.Bucket(open_store(url, options), disk)
+            bucket = bucket or jobs.Bucket(
+                open_store(url, options),
+                disk,
+                source=open_store(restore_url, options) if restore_url else None,
+            )
             result = jobs.run(job, bucket)
         except StoreError as error:
             result = jobs.Failure(str(error))

@@ -40,7 +40,8 @@ NOTES = {
     "AlterClientQuotas": "Byte rates and request percentage, for users and client ids.",
     "SealogLayout": "sealog only: describe, split, merge and seal [ranges](../concepts/ranges-and-segments.md).",
     "SealogInspect": "sealog only: a node's health and transactions, for the [console](../operations/console.md).",
-    "SealogRestore": "sealog only: [restores topics](../operations/backup.md) from the object store.",
+    "SealogBackup": "sealog only: [backups and restores](../operations/backup.md).",
+    "SealogSnapshot": "sealog only: [snapshots](../concepts/snapshots.md) of whole transactions across topics.",
     "SealogCluster": "sealog only: add, drain and remove the nodes of a [cluster](../operations/cluster.md).",
     "SealogMultiProducer": "sealog only: [multi-producer transactions](../design.md#multi-producer-transactions).",
 }

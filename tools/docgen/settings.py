@@ -10,7 +10,13 @@ from itertools import pairwise
 import msgspec
 from msgspec import inspect as types
 
-from broker.config.broker_config import BrokerConfig, Limits, RemoteStorageConfig, SchemaRegistryConfig
+from broker.config.broker_config import (
+    BackupConfig,
+    BrokerConfig,
+    Limits,
+    RemoteStorageConfig,
+    SchemaRegistryConfig,
+)
 from broker.config.broker_settings import FIELDS, BrokerSettings, Entry
 from broker.config.security_config import ListenerConfig, OAuthConfig, SecurityConfig, TlsConfig
 
@@ -18,6 +24,7 @@ TABLES: dict[str, type[msgspec.Struct]] = {
     "`[limits]`": Limits,
     "`[remote_storage]`": RemoteStorageConfig,
     "`[schema_registry]`": SchemaRegistryConfig,
+    "`[backup]`": BackupConfig,
     "`[security]`": SecurityConfig,
     "`[security.tls]` and `[security.peer_tls]`": TlsConfig,
     "`[security.oauth]`": OAuthConfig,

@@ -93,6 +93,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     ranges: tuple[Range, ...]
     problems: tuple[Problem, ...]
     throughput: tuple[Throughput, ...]
+    last_backup_ms: int | None = None
+    """When the newest complete backup began."""
 
 
 class Sink(Struct, frozen=True, kw_only=True):

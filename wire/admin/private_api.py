@@ -11,19 +11,27 @@ from typing import Any, Final
 
 import msgspec
 
-from wire.admin import cluster, inspection, layouts, multi_producer, restore
+from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots
 from wire.admin.private_answer import Answer
 from wire.apis import ApiKey
 from wire.errors import MalformedRequest
 
-Request = multi_producer.Request | layouts.Request | cluster.Request | inspection.Request | restore.Request
+Request = (
+    multi_producer.Request
+    | layouts.Request
+    | cluster.Request
+    | inspection.Request
+    | backups.Request
+    | snapshots.Request
+)
 
 _MESSAGES: Final[dict[int, Any]] = {
     ApiKey.SEALOG_MULTI_PRODUCER: multi_producer,
     ApiKey.SEALOG_LAYOUT: layouts,
     ApiKey.SEALOG_CLUSTER: cluster,
     ApiKey.SEALOG_INSPECT: inspection,
-    ApiKey.SEALOG_RESTORE: restore,
+    ApiKey.SEALOG_BACKUP: backups,
+    ApiKey.SEALOG_SNAPSHOT: snapshots,
 }
 _REQUESTS: Final = {key: msgspec.msgpack.Decoder(one.Request) for key, one in _MESSAGES.items()}
 _RESPONSES: Final = {key: msgspec.msgpack.Decoder(one.Response) for key, one in _MESSAGES.items()}

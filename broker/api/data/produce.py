@@ -158,7 +158,7 @@ def _route(
     if topic is None or not 0 <= index < len(topic.partitions):
         raise KafkaError(ErrorCode.unknown_topic_or_partition)
     partition = topic.partitions[index]
-    if not partition.log.leads and not state.node.cluster.leads(partition):
+    if (not partition.log.leads and not state.node.cluster.leads(partition)) or index in topic.restoring:
         raise KafkaError(ErrorCode.not_leader_or_follower)
     return topic, partition
 

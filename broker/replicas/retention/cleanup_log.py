@@ -57,7 +57,12 @@ class ReplicaLog(CleanupLog):
         source, number = self._replica_manager.refills.source, self.hosted.number
         # The successors of a split or merge are about to link to the files, or another node is copying them.
         is_shared = bool(self.hosted.record.becomes) or self.replica.is_retired or source.is_serving(number)
-        return self.deleter.is_idle and not is_shared and self.hosted.snapshot_install is None
+        return (
+            self.deleter.is_idle
+            and not self.deleter.is_pinned
+            and not is_shared
+            and self.hosted.snapshot_install is None
+        )
 
     def policy(self) -> CleanupPolicy:
         return self.owner.rules.cleanup

@@ -36,7 +36,7 @@ class ClusterEngine:
         self._topics = topics
         self._cleanup = cleanup
         self._log_starts = log_starts
-        self._cluster_id = cluster_id
+        self.cluster_id = cluster_id
         self._view = view
         self._disk_guard = disk_guard
         self.rpc = rpc
@@ -55,7 +55,7 @@ class ClusterEngine:
         # The records of a topic's ranges can go before the topic does, while a metadata snapshot is applied.
         first = self._topics.ranges.get(topic.group_of(0))
         factor = first.factor if first is not None else 1
-        return Description(topic.name, topic.id, self._cluster_id(), topic.config, factor, bounds)
+        return Description(topic.name, topic.id, self.cluster_id(), topic.config, factor, bounds)
 
     def led_logs(self, topic: ReplicatedTopic) -> Iterator[ReplicaLog]:
         logs = (self._cleanup.log_of_group(group) for group, _ in topic.groups)

@@ -175,8 +175,6 @@ class Exchange:
         topic = self._topics.get_by_id(UUID(bytes=joined.topic_id))
         if topic is None:
             return () if self._is_deleted(joined) else None
-        if joined.id < topic.first_group:
-            return ()
         # A deleted topic's ranges may be gone before the topic is, because two watches deliver them.
         if len(topic.partitions) <= joined.last or any(group not in ranges for group, _ in topic.groups):
             return None

@@ -15,7 +15,8 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, Literal
 
 from storage.io.clock import Scheduler, Timer
@@ -73,6 +74,7 @@ class SegmentDeleter:
         self._scheduler = scheduler
         self._replica = replica
         self._state: State = "IDLE"
+        self._pins = 0
         self._paths: deque[str] = deque()
         self._waiting: list[Outcome] = []
         self._retry: Timer | None = None
@@ -88,7 +90,7 @@ class SegmentDeleter:
         block.
         """
         replica = self._replica
-        if self._state == "CLOSED" or self._state == "HELD" or replica.state != "OPEN":
+        if self._state in ("CLOSED", "HELD") or self._pins or replica.state != "OPEN":
             return ()
         dropped = droppable(replica)
         for segment in dropped:
@@ -114,6 +116,18 @@ class SegmentDeleter:
             self._scheduler.call_soon(callback, None)
         else:
             self._waiting.append(callback)
+
+    @property
+    def is_pinned(self) -> bool:
+        return self._pins > 0
+
+    @contextmanager
+    def pinned(self) -> Iterator[None]:
+        """Keep all segments while a backup copies them. Unlike `hold`, this makes nobody wait."""
+        self._pins += 1
+        yield
+        self._pins -= 1
+        self.drop()
 
     def hold(self) -> None:
         """Block drops until `release`. The state must be IDLE."""

@@ -117,7 +117,9 @@ class Instance:
             values[partition] = [value for _, value in parts]
             for key, value in parts:
                 source = value.partition("<")[2] or None
-                self.actor.note(Sent(self.history_name, number, topic, partition, value, key, source))
+                self.actor.note(
+                    Sent(self.history_name, number, topic, partition, value, key, source, self.producer_id)
+                )
             sequence = self._sequences.get((topic, partition), 0)
             self._sequences[topic, partition] = sequence + len(parts)
             data[partition] = batch_of(

@@ -25,7 +25,7 @@ class Deployment:
             )
             self.cluster.advance(500)
         else:
-            self.single = SimNode(node_id=0, **config)
+            self.single = SimNode(seed=seed, node_id=0, **config)
 
     @property
     def controller(self) -> int:

@@ -88,6 +88,8 @@ def draw_plan(seed: int) -> Plan:
     rng = random.Random(f"{seed}/plan")
     duration_ms = rng.choice((300, 600, 1_200))
     actors, topics = draw_scenes(rng)
+    if topics and random.Random(f"{seed}/snapshots").random() < 0.25:
+        actors += (ActorSpec("snapshots", "snapshots", {"every_ms": 150}),)
     plan = Plan(
         seed=seed,
         duration_ms=duration_ms,

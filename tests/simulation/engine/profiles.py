@@ -90,3 +90,27 @@ def frozen_leader(seed: int) -> Plan:
             Fault(500, "drift", {"rate": FROZEN, "for_ms": lasts_ms}, node),
         ),
     )
+
+
+def snapshots_under_load(seed: int, nodes: int) -> Plan:
+    """Snapshots overlap busy producers, exactly-once loops, a sink, splits, merges and the seed's usual faults."""
+    plan = draw_basic(seed, nodes) if nodes > 1 else draw_plan(seed)
+    writer = {"topic": "shared", "every_ms": 15, "think_ms": 2, "zombies": 0.0}
+    loop = {"source": "in", "sink": "shared", "group": "loops", "partition": 0, "every_ms": 5, "zombies": 0.0}
+    return replace(
+        plan,
+        duration_ms=min(plan.duration_ms, 2_000),
+        flush_ms=1.0,
+        latency_ms=2.0,
+        settings=plan.settings | {"coordinator_shards": 6},
+        topics={"shared": (3, {}), "in": (1, {})},
+        actors=(
+            *(ActorSpec("writer", f"w{number}", writer | {"v2": number != 0}) for number in range(3)),
+            ActorSpec("idempotent", "source", {"topic": "in", "every_ms": 30}),
+            ActorSpec("loop", "loop", loop),
+            ActorSpec("sink", "sink", {"topic": "shared", "members": 2}),
+            ActorSpec("layout", "layout", {"topics": ["shared"], "every_ms": 500}),
+            *(ActorSpec("snapshots", f"snapshots{number}", {"every_ms": 20}) for number in range(2)),
+        ),
+        damage=False,
+    )

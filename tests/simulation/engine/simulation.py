@@ -18,6 +18,7 @@ from tests.simulation.actors.operators import Maintenance, MembershipAdmin
 from tests.simulation.actors.producers import Idempotent, Plain
 from tests.simulation.actors.progress import ProgressCheck
 from tests.simulation.actors.readers import OffsetLister, Reader
+from tests.simulation.actors.snapshots import SnapshotTaker
 from tests.simulation.actors.transactions import Writer
 from tests.simulation.engine import sealed_files
 from tests.simulation.engine.damage import compare, flip_bits
@@ -35,6 +36,7 @@ ACTORS: dict[str, type[Actor]] = {
     "idempotent": Idempotent,
     "reader": Reader,
     "offset lister": OffsetLister,
+    "snapshots": SnapshotTaker,
     "writer": Writer,
     "ledger": Ledger,
     "loop": ExactlyOnce,

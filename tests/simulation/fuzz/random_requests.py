@@ -13,7 +13,7 @@ from typing import Any
 from uuid import UUID
 
 from wire import codec
-from wire.admin import cluster, inspection, layouts, multi_producer, private_api
+from wire.admin import backups, cluster, inspection, layouts, multi_producer, private_api, snapshots
 from wire.apis import APIS, ApiKey
 from wire.codec.building import EPOCH
 from wire.codec.schema import EntityClass, FieldSchema, fields_of, message_class
@@ -192,6 +192,29 @@ def _inspection(chance: random.Random) -> inspection.Request:
     )
 
 
+def _backup(chance: random.Random) -> backups.Request:
+    token, name = UUID(int=chance.randrange(100)), chance.choice(("a", "../..", "x" * 100))
+    return chance.choice(
+        (
+            backups.ListBackups(),
+            backups.CreateBackup(token=token),
+            backups.VerifyBackup(token=token, backup=name),
+            backups.DeleteBackup(token=token, backup=name),
+            backups.Restore(
+                token=token,
+                topics=(_layout(chance).topic,) * chance.randrange(3),
+                new_name=chance.choice((None, name)),
+                lost_ranges=chance.random() < 0.3,
+            ),
+        )
+    )
+
+
+def _snapshot(chance: random.Random) -> snapshots.Request:
+    groups = chance.choice(((), ("g", "g"), ("", "/")))
+    return snapshots.TakeSnapshot(topics=(_layout(chance).topic,) * 2, groups=groups, timeout_ms=0)
+
+
 def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes]:
     """Return (API key, version, frame) of a random request that its schema can encode."""
     if chance.random() < 0.1:
@@ -201,6 +224,8 @@ def request(chance: random.Random, correlation_id: int) -> tuple[int, int, bytes
                 (ApiKey.SEALOG_MULTI_PRODUCER, _multi_producer(chance)),
                 (ApiKey.SEALOG_CLUSTER, _cluster(chance)),
                 (ApiKey.SEALOG_INSPECT, _inspection(chance)),
+                (ApiKey.SEALOG_BACKUP, _backup(chance)),
+                (ApiKey.SEALOG_SNAPSHOT, _snapshot(chance)),
             )
         )
         return key, 0, private_api.encode_request(key, correlation_id, "fuzz", message)

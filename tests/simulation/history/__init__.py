@@ -25,6 +25,7 @@ from tests.simulation.history.history_events import (
     Seen,
     Sent,
     ShardHadLoss,
+    SnapshotTaken,
     Transaction,
     Unusable,
 )
@@ -54,6 +55,7 @@ __all__ = [
     "Seen",
     "Sent",
     "ShardHadLoss",
+    "SnapshotTaken",
     "Transaction",
     "Unusable",
     "Violation",

@@ -31,6 +31,7 @@ from tests.simulation.history.history_events import (
     Seen,
     Sent,
     ShardHadLoss,
+    SnapshotTaken,
     Transaction,
     Unusable,
 )
@@ -84,6 +85,7 @@ class History:
         self.running_reads: list[tuple[int, Read]] = []
         self.offsets_listed: list[tuple[int, OffsetListed]] = []
         self.offsets_seen: list[OffsetSeen] = []
+        self.snapshots: list[tuple[int, SnapshotTaken]] = []
         self.shard_losses: list[int] = []
         self.deleted: set[str] = set()
         self.compacted: set[str] = set()
@@ -147,6 +149,8 @@ class History:
                 self.offsets_listed.append((number, event))
             case OffsetSeen():
                 self.offsets_seen.append(event)
+            case SnapshotTaken():
+                self.snapshots.append((number, event))
             case ShardHadLoss():
                 self.shard_losses.append(number)
             case Deleted():

@@ -27,6 +27,7 @@ from collections.abc import Iterable
 from tests.simulation.history.cycles import ListTransaction, check_lists
 from tests.simulation.history.history import History, at_or_after
 from tests.simulation.history.history_events import Event, Partition, Sent
+from tests.simulation.history.snapshots import check_snapshots
 from tests.simulation.history.timely import check_timely
 from tests.simulation.history.violations import (
     ABORTED_VISIBLE,
@@ -77,6 +78,7 @@ def check(events: Iterable[Event], *, markerless: bool = False, replicated: bool
     _check_group_offsets(history, found)
     check_timely(history, found, replicated=replicated)
     check_keys(history, found)
+    found += check_snapshots(history)
     return found
 
 

@@ -5,8 +5,11 @@ when the request was sent, which tells the checker what preceded it. Histories o
 clock, so they omit such reads, and the real-time checks do not apply.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
+
+from wire.admin.snapshots import PartitionSnapshot
 
 Partition = tuple[str, int]
 Transaction = tuple[str, int]
@@ -55,6 +58,8 @@ class Sent:
     key: str | None = None
     source: str | None = None
     """In an exactly-once loop, the value of the input record."""
+    producer_id: int = -1
+    """In a transaction. Only the check of snapshots needs it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,6 +184,16 @@ class OffsetSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class SnapshotTaken:
+    """A SealogSnapshot response. `offsets` is by (group, topic, partition), for the requested `groups`."""
+
+    partitions: Mapping[Partition, PartitionSnapshot]
+    groups: tuple[str, ...]
+    offsets: Mapping[tuple[str, str, int], int]
+    begun: int
+
+
+@dataclass(frozen=True, slots=True)
 class Deleted:
     """Deletion of the topic was requested, so its records may disappear at any time."""
 
@@ -246,6 +261,7 @@ ClientEvent = (
     | Read
     | OffsetListed
     | OffsetSeen
+    | SnapshotTaken
     | Deleted
     | Compacted
 )

@@ -70,7 +70,7 @@ class Layout(Constant):
         if not found:
             return None
         return SimpleNamespace(
-            partitions=range(found[-1][0] + 1), groups=[(group, last) for last, group in found], first_group=0
+            partitions=range(found[-1][0] + 1), groups=[(group, last) for last, group in found]
         )
 
 

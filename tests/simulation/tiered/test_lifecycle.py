@@ -182,11 +182,10 @@ def test_deleting_a_topic_deletes_its_objects_and_frees_its_name(world: TieredWo
     world.append(0, 2, size_bytes=50)
     world.bucket.heal()
     world.offload()
+    world.bucket.put(f"{directory}segments/from-a-deposed-leader.log", [b"late"])
     world.until(lambda: not list(world.bucket.keys(directory)))
     world.until(lambda: all(len(world.node(node).tiering.catalog.records) == 1 for node in world.nodes))
     world.assert_consumers_read()
-    world.bucket.put(f"{directory}segments/from-a-deposed-leader.log", [b"late"])
-    world.until(lambda: not list(world.bucket.keys(directory)))
 
 
 def test_the_remote_log_continues_through_splits_merges_and_new_partitions(world: TieredWorld) -> None:
@@ -283,7 +282,7 @@ def test_the_manifest_follows_the_settings_and_the_high_watermark(world: TieredW
     world.advance(1_000)
     world.bucket.requests.clear()
     world.advance(3_000)
-    assert set(world.bucket.requests) == {"list"}, "only the controller's search for deleted topics remains"
+    assert not world.bucket.requests
 
 
 @pytest.mark.parametrize(

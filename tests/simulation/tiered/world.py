@@ -21,6 +21,7 @@ from wire.records.encoding import iterate_records
 
 TIERED = {"remote.storage.enable": "true", "local.retention.bytes": "0"}
 EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, EARLIEST_PENDING_UPLOAD = -2, -3, -4, -5, -6
+GRACE_MS = 5_000
 VALUE_BYTES = 9_000
 
 
@@ -36,7 +37,9 @@ class TieredWorld(World):
     def __init__(self, size: int, *, cache_bytes: int = 4 << 20, **config: Any) -> None:
         super().__init__(
             size,
-            remote_storage=RemoteStorageConfig(url="s3://bucket", interval_ms=100, cache_bytes=cache_bytes),
+            remote_storage=RemoteStorageConfig(
+                url="s3://bucket", interval_ms=100, deletion_grace_ms=GRACE_MS, cache_bytes=cache_bytes
+            ),
             **config,
         )
         self.bucket: SimBucket = (self.cluster if self.is_cluster else self.single).bucket

@@ -40,6 +40,7 @@ SLOW = {
     "growth",
     "latency",
     "security",
+    "snapshots",
     "many-topics",
     "cluster-topics",
     "fetch-sealed",

@@ -20,6 +20,7 @@ RECORDS = 400
 LOCAL_BYTES = 200_000
 SETTINGS = {"remote.storage.enable": "true", "local.retention.bytes": LOCAL_BYTES, "segment.bytes": 1 << 16}
 FAST = ["--set", "remote_storage.interval_ms=50", "--set", "retention_check_interval_ms=200"]
+FAST += ["--set", "remote_storage.deletion_grace_ms=0"]
 
 
 def cli(broker: BrokerProcess, *arguments: str) -> str:

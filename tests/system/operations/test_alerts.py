@@ -125,6 +125,9 @@ def test_the_remaining_rules_fire_on_recorded_series_after_their_delay(tmp_path:
         'sealog_problems{kind="data_repaired"}': "1x30",
         'sealog_problems{kind="remote_write_failed"}': "1x30",
         'sealog_problems{kind="remote_read_failed"}': "1x30",
+        'sealog_problems{kind="backup_failed"}': "1x30",
+        "sealog_backup_age_seconds": "7300+60x30",
+        "sealog_backup_interval_seconds": "3600x30",
         "sealog_remote_backlog_bytes": "1000x30",
         "sealog_internal_errors_total": "0+1x30",
         **{f"sealog_flush_duration_seconds_bucket{{{bucket}}}": values for bucket, values in slow.items()},
@@ -134,6 +137,7 @@ def test_the_remaining_rules_fire_on_recorded_series_after_their_delay(tmp_path:
     early += ["SealogReplicaLost", "SealogDataRepaired", "SealogRemoteReadFailed"]
     late = [*early, "SealogDiskLow", "SealogCleanupFailed", "SealogSlowFlushes", "SealogEventLoopSaturated"]
     late += ["SealogReplicaRebuilding", "SealogRemoteWriteFailed", "SealogRemoteBacklog"]
+    late += ["SealogBackupFailed", "SealogBackupOld"]
     checks = [
         {
             "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',

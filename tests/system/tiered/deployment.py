@@ -61,7 +61,14 @@ class Deployment:
         url: The object store. The default is a new prefix.
     """
 
-    def __init__(self, folder: Path, nodes: int, minio: MinioProcess, url: str = "") -> None:
+    def __init__(
+        self,
+        folder: Path,
+        nodes: int,
+        minio: MinioProcess,
+        url: str = "",
+        settings: dict[str, object] | None = None,
+    ) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self.minio = minio
         self.url = url or minio.url(uuid.uuid4().hex)
@@ -72,6 +79,8 @@ class Deployment:
             "remote_storage.url": self.url,
             "remote_storage.interval_ms": 100,
             "retention_check_interval_ms": 1_000,
+            "remote_storage.deletion_grace_ms": 0,
+            **(settings or {}),
         }
         self.cluster = (
             Cluster({1: SealogProcess(folder / "node-1", env=env, settings=settings)})

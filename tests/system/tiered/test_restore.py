@@ -1,4 +1,4 @@
-"""`sealog restore` rebuilds topics on an empty cluster from MinIO alone, also when it is interrupted."""
+"""A backup in MinIO is restored onto an empty cluster, although a later backup and the restore are interrupted."""
 
 import shutil
 import subprocess
@@ -10,19 +10,19 @@ from confluent_kafka.admin import ConfigResource, OffsetSpec
 
 from bench.systems.minio import MinioProcess
 from bench.systems.server_process import CHECKOUT
-from tests.system.tiered.deployment import PARTITIONS, SETTINGS, TIMEOUT_S, Deployment, ends_of, wait_until
+from tests.system.tiered.deployment import PARTITIONS, SETTINGS, TIMEOUT_S, Deployment, ends_of
 
 LOG_START = 15
-BEFORE_CREATION = "^GET .*/manifests/"
-BEFORE_TAKEOVER = "^PUT .*/manifests/"
-DURING_TAKEOVER = "^PUT .*/commits/"
-"""The brokers complete a takeover by themselves, so only a test's last interruption can be in one."""
+DURING_COPY = "^PUT .*/backups/.*/segments/"
+BEFORE_COMMIT = r"^PUT .*/catalog/.*\.json"
+BEFORE_CREATION = "^GET .*/ranges/"
+DURING_FILL = r"^GET .*/backups/.*\.log"
 
 
-def interrupt_restore(deployment: Deployment, request: str, victim: str) -> None:
-    """Start a restore, and kill the command and `victim` when the store is about to receive `request`."""
+def interrupt(deployment: Deployment, arguments: list[str], request: str, victim: str) -> None:
+    """Start a command, and kill it and `victim` when the store is about to receive `request`."""
     deployment.gate.hold(request)
-    with subprocess.Popen(deployment.command("restore", "--yes"), cwd=CHECKOUT) as command:
+    with subprocess.Popen(deployment.command(*arguments), cwd=CHECKOUT) as command:
         try:
             deployment.gate.wait_until_reached()
         finally:
@@ -38,22 +38,21 @@ def interrupt_restore(deployment: Deployment, request: str, victim: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("old_nodes", "new_nodes", "interruptions"),
+    ("old_nodes", "new_nodes", "in_backup", "in_restore"),
     [
-        pytest.param(
-            1, 1, [(BEFORE_CREATION, "brokers"), (BEFORE_TAKEOVER, "brokers")], marks=pytest.mark.soak
-        ),
-        (1, 3, [(DURING_TAKEOVER, "store")]),
-        pytest.param(
-            3, 1, [(BEFORE_CREATION, "store"), (DURING_TAKEOVER, "brokers")], marks=pytest.mark.soak
-        ),
-        pytest.param(
-            3, 3, [(BEFORE_CREATION, "brokers"), (BEFORE_TAKEOVER, "brokers")], marks=pytest.mark.soak
-        ),
+        pytest.param(1, 1, (BEFORE_COMMIT, "store"), (BEFORE_CREATION, "brokers"), marks=pytest.mark.soak),
+        (1, 3, (BEFORE_COMMIT, "brokers"), (DURING_FILL, "store")),
+        pytest.param(3, 1, (DURING_COPY, "store"), (BEFORE_CREATION, "store"), marks=pytest.mark.soak),
+        pytest.param(3, 3, (DURING_COPY, "brokers"), (DURING_FILL, "brokers"), marks=pytest.mark.soak),
     ],
 )
 def test_a_lost_cluster_is_restored_from_the_bucket(
-    old_nodes: int, new_nodes: int, interruptions: list[tuple[str, str]], minio: MinioProcess, tmp_path: Path
+    old_nodes: int,
+    new_nodes: int,
+    in_backup: tuple[str, str],
+    in_restore: tuple[str, str],
+    minio: MinioProcess,
+    tmp_path: Path,
 ) -> None:
     with Deployment(tmp_path / "old", old_nodes, minio) as old:
         old.create("orders", max_message_bytes="500000")
@@ -63,23 +62,19 @@ def test_a_lost_cluster_is_restored_from_the_bucket(
             for deleted in admin.delete_records(parts).values():
                 deleted.result(TIMEOUT_S)
         old.upload_all("orders", committed + aborted)
-        wait_until(
-            "the bucket has the log starts",
-            lambda: {state.start for state in old.manifest("orders").partitions} == {LOG_START},
-        )
-        topic_id = old.manifest("orders").topic_id
+        committed += old.write("orders", range(1_000, 1_012))[0]
+        old.sealog("backup", "create")
+        interrupt(old, ["backup", "create", "--full"], *in_backup)
     shutil.rmtree(tmp_path / "old")
     ends = ends_of(committed + aborted)
 
-    with Deployment(tmp_path / "new", new_nodes, minio, old.url) as new:
-        for request, victim in interruptions:
-            interrupt_restore(new, request, victim)
+    with Deployment(
+        tmp_path / "new", new_nodes, minio, settings={"remote_storage.restore_url": old.url}
+    ) as new:
+        interrupt(new, ["restore", "--yes"], *in_restore)
         report = new.restore()["orders"]
         assert report["state"] in ("restored", "present")
-        assert report["topic_id"] == str(topic_id)
-        assert [(one["start"], one["end"]) for one in report["backup"]["partitions"]] == [
-            (LOG_START, end) for end in ends
-        ]
+        assert report["spans"] == {str(index): [LOG_START, end] for index, end in enumerate(ends)}
         with new.admin() as admin:
             resource = ConfigResource("topic", "orders")
             config = admin.describe_configs([resource])[resource].result(TIMEOUT_S)
@@ -101,3 +96,5 @@ def test_a_lost_cluster_is_restored_from_the_bucket(
             part = TopicPartition("orders", 0)
             earliest = admin.list_offsets({part: OffsetSpec.earliest()}, request_timeout=TIMEOUT_S)[part]
             assert earliest.result().offset == LOG_START
+        source = old.url.rpartition("/")[2]
+        assert {line.split()[0] for line in new.gate.requests if source in line} == {"GET"}

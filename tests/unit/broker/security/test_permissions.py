@@ -12,7 +12,7 @@ from tests.support.raw.every_request import TOPICS, error_codes, every_request
 from tests.support.sim.node import batch
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec
-from wire.admin import cluster, layouts, multi_producer, restore
+from wire.admin import backups, cluster, layouts, multi_producer, snapshots
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import message_class
 from wire.errors import ErrorCode
@@ -198,8 +198,13 @@ OFFSET = multi_producer.Offset("other-group", "own-topic", 0, 0)
     [
         (ApiKey.SEALOG_CLUSTER, cluster.Status(), None),
         (ApiKey.SEALOG_CLUSTER, cluster.Remove(node=1), "cluster"),
-        (ApiKey.SEALOG_RESTORE, restore.ListBackups(), "cluster"),
-        (ApiKey.SEALOG_RESTORE, restore.Restore(topic="own-topic", topic_id=UUID(int=1)), "cluster"),
+        (ApiKey.SEALOG_BACKUP, backups.ListBackups(), None),
+        (ApiKey.SEALOG_BACKUP, backups.CreateBackup(token=UUID(int=1)), "cluster"),
+        (ApiKey.SEALOG_BACKUP, backups.DeleteBackup(token=UUID(int=1), backup="b"), "cluster"),
+        (ApiKey.SEALOG_BACKUP, backups.Restore(token=UUID(int=1), topics=("own-topic",)), "cluster"),
+        (ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=("own-topic",)), None),
+        (ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=("own-topic", "other-topic")), "topic"),
+        (ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=("own-topic",), groups=("g",)), "group"),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="own-topic"), None),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="other-topic"), "topic"),
         (ApiKey.SEALOG_LAYOUT, layouts.Seal(topic="own-topic", partition=0), "topic"),

@@ -88,7 +88,8 @@ def test_a_cluster_deletes_nothing_after_another_has_taken_over() -> None:
     before = dict(store.objects)
     with pytest.raises(commits.Fenced):
         commits.sweep(RemoteLog(store, old), name)
-    assert not commits.purge(store, DIRECTORY, name)
+    assert not commits.mark_deleted(store, DIRECTORY, name)
+    commits.purge(store, DIRECTORY, name, old.cluster_id, old.topic_id)
     assert store.objects == before
 
 
@@ -96,6 +97,7 @@ def test_a_late_write_does_not_bring_a_deleted_topic_back() -> None:
     store = SimBucket()
     manifest, name = commit(store, EMPTY)
     assert list_topics(store, "a-b".__eq__) == [manifest]
-    assert commits.purge(store, DIRECTORY, name)
+    assert commits.mark_deleted(store, DIRECTORY, name)
+    assert commits.purge(store, DIRECTORY, name, manifest.cluster_id, manifest.topic_id)
     commit(store, manifest)
     assert list_topics(store) == []

@@ -1,0 +1,1 @@
+"""Backups, and the nodes' part in a restore. See docs/internals/snapshots-and-backups.md."""
