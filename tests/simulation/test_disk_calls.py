@@ -14,9 +14,9 @@ import pytest
 
 from storage.io.disk import Disk, File
 from tests.simulation.engine.knobs import turned
-from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
+from tests.support.sim.deployment import NODE_COUNTS, Deployment
 from tests.support.sim.disk import SimDisk, SimFile
-from tests.support.sim.node import SimNode, batch
+from tests.support.sim.node import batch
 from tests.support.sim.producer import Producer
 from wire.admin import layouts
 from wire.apis import ApiKey
@@ -87,11 +87,11 @@ def _is_called_on_the_loop() -> bool:
     return not modules[0].startswith("tests.") and "storage.cleanup.compaction_rewrite" not in modules
 
 
-def disks(brokers: SimDeployment) -> list[SimDisk]:
-    return [brokers.world.disk] if isinstance(brokers.world, SimNode) else list(brokers.world.disks.values())
+def disks(brokers: Deployment) -> list[SimDisk]:
+    return [brokers.disk(node) for node in brokers.nodes]
 
 
-def rest(brokers: SimDeployment, duration_ms: int) -> None:
+def rest(brokers: Deployment, duration_ms: int) -> None:
     """Let the background work finish, and then drop the files of all ranges from the page cache."""
     brokers.scheduler.advance(duration_ms)
     for disk in disks(brokers):
@@ -99,10 +99,10 @@ def rest(brokers: SimDeployment, duration_ms: int) -> None:
             disk.evict(f"ranges/{name}")
 
 
-def transact(brokers: SimDeployment, count: int, value: bytes) -> None:
+def transact(brokers: Deployment, count: int, value: bytes) -> None:
     producer = Producer(brokers.coordinator("p"), "p")
     assert producer.init() is ErrorCode.none
-    coordinator, leader = producer.client, brokers.leader("t")
+    coordinator, leader = producer.client, brokers.leader()
     for _ in range(count):
         producer.client = leader
         assert producer.send("t", {0: [value]}) == {0: ErrorCode.none}
@@ -110,9 +110,9 @@ def transact(brokers: SimDeployment, count: int, value: bytes) -> None:
         assert producer.end() is ErrorCode.none
 
 
-def change_layout(brokers: SimDeployment, request: layouts.Request) -> None:
-    client = brokers.controller()
-    assert not brokers.response(client, client.send_private(ApiKey.SEALOG_LAYOUT, request)).error
+def change_layout(brokers: Deployment, request: layouts.Request) -> None:
+    client = brokers.client()
+    assert not client.wait(client.send_private(ApiKey.SEALOG_LAYOUT, request)).error
 
 
 def test_every_method_of_the_disk_is_classified() -> None:
@@ -122,7 +122,7 @@ def test_every_method_of_the_disk_is_classified() -> None:
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_a_serving_node_makes_only_the_known_calls(nodes: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    brokers = SimDeployment(
+    brokers = Deployment(
         nodes,
         segment_bytes=1 << 16,
         coordinator_segment_bytes=1 << 10,
@@ -131,12 +131,12 @@ def test_a_serving_node_makes_only_the_known_calls(nodes: int, monkeypatch: pyte
         compaction_interval_ms=1_000,
         scrub_bytes_per_second=1 << 30,
     )
-    brokers.create_topic("t", 2)
+    brokers.add_topic("t", 2)
     inventory = Inventory(monkeypatch)
 
     # Rolls, footers and sidecars, and compaction.
     transact(brokers, 8, bytes(30_000))
-    brokers.create_topic("keys", cleanup_policy="compact")
+    brokers.add_topic("keys", cleanup_policy="compact")
     for _ in range(8):
         records = build_batch([Record(b"key", bytes(30_000), timestamp=brokers.scheduler.now_ms())])
         assert brokers.produce("keys", records).error_code is ErrorCode.none
@@ -151,7 +151,7 @@ def test_a_serving_node_makes_only_the_known_calls(nodes: int, monkeypatch: pyte
     # The log start moves twice, so that there is a `log-starts` file to read.
     for offset in (3, 5):
         topics = [{"name": "t", "partitions": [{"partition_index": 0, "offset": offset}]}]
-        response = brokers.leader("t").ask(ApiKey.DELETE_RECORDS, 2, topics=topics, timeout=30_000)
+        response = brokers.leader().ask(ApiKey.DELETE_RECORDS, 2, topics=topics, timeout=30_000)
         assert response.topics[0].partitions[0].low_watermark == offset
         rest(brokers, 2_000)
 
@@ -163,7 +163,7 @@ def test_a_serving_node_makes_only_the_known_calls(nodes: int, monkeypatch: pyte
     for disk in disks(brokers):
         disk.flush_delay_ms = lambda path: 500 if path.endswith(".seg") else 1
     brokers.produce("t", batch(b"x"), acks=1)
-    response = brokers.controller().ask(ApiKey.DELETE_TOPICS, 5, topic_names=["t"], timeout=30_000)
+    response = brokers.client().ask(ApiKey.DELETE_TOPICS, 5, topic_names=["t"], timeout=30_000)
     assert response.responses[0].error_code is ErrorCode.none
     brokers.scheduler.advance(5_000)
 

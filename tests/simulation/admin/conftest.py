@@ -1,6 +1,6 @@
 import pytest
 
-from tests.simulation.admin.deployment import Deployment
+from tests.support.sim.deployment import Deployment
 
 
 @pytest.fixture(params=[1, 3], ids=["one-node", "three-nodes"])

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from tests.simulation.admin.deployment import Deployment
 from tests.support.sim.admin import BROKER, TOPIC, delete_topic
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from tests.support.sim.producer import Producer, list_offset
 from wire.apis import ApiKey

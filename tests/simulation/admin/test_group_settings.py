@@ -8,7 +8,7 @@ import pytest
 
 from broker.config.broker_config import Limits
 from broker.config.group_settings import HEARTBEAT_INTERVAL, SESSION_TIMEOUT
-from tests.simulation.admin.deployment import Deployment
+from tests.support.sim.deployment import Deployment
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.admin.deployment import Deployment
 from tests.support.sim.admin import SET, TOPIC, change, delete_topic
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import SimClient, batch
 from tests.support.sim.producer import Producer, list_offset, produce_fields
 from wire.apis import ApiKey
@@ -96,6 +96,7 @@ def test_lowering_the_setting_restores_writes(three: Deployment) -> None:
 @pytest.mark.parametrize("v2", [False, True])
 def test_transactional_writes_wait_too(three: Deployment, v2: bool) -> None:
     leader, follower = create(three, 3)
+    three.coordinate_on_controller("txn")
     producer = Producer(three.client(leader), "txn", v2=v2)
     assert producer.init() is ErrorCode.none
     assert producer.send("t", {0: [b"a"]}) == {0: ErrorCode.none}

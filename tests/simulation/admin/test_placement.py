@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from broker.config.broker_config import Limits
-from tests.simulation.admin.deployment import Deployment, new_topic
 from tests.support.sim.admin import grow
+from tests.support.sim.deployment import Deployment, new_topic
 from tests.support.sim.node import batch
 from wire.errors import ErrorCode
 

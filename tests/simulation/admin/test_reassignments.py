@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from broker.config.broker_config import Limits
-from tests.simulation.admin.deployment import Deployment
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from txn import keys
 from wire.apis import ApiKey

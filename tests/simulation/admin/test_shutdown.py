@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.replicas.leaderships import STOP_TIMEOUT_MS
-from tests.simulation.admin.deployment import Deployment, new_topic
+from tests.support.sim.deployment import Deployment, new_topic
 
 
 def cluster_with_topics(seed: int = 1) -> Deployment:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker.config.topic_names import RESERVED
-from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cleanup.world import World
 from tests.support.sim.admin import BROKER, SET, TOPIC, change, delete_records, describe
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from tests.support.sim.producer import produce_fields
 from wire.apis import ApiKey

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from broker.replicas.raft.peer_directory import ADVERTISE_MS
-from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

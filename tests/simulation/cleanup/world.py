@@ -7,12 +7,10 @@ from typing import Any
 
 from storage.log.sealed import NotSealed, SealedSegment
 from storage.recovery.check import check_directory
-from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.sim.admin import SET, TOPIC, change
-from tests.support.sim.disk import SimDisk
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.layout import start_split
-from tests.support.sim.node import SimClient
 from tests.support.sim.producer import Producer, batches, fetch_one, list_offset, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -57,19 +55,6 @@ class World(Deployment):
 
     # Internals.
 
-    @property
-    def scheduler(self) -> Any:
-        return self.cluster.scheduler if self.is_cluster else self.single.scheduler
-
-    def node(self, node: int) -> Any:
-        return self.cluster.members[node] if self.is_cluster else self.single.member
-
-    def disk(self, node: int) -> SimDisk:
-        return self.cluster.disks[node] if self.is_cluster else self.single.disk
-
-    def partitions(self, node: int, name: str = "t") -> list[Any]:
-        return self.node(node).topics.get(name).partitions
-
     def directories(self, node: int, name: str = "t") -> list[str]:
         return sorted({partition.log.directory for partition in self.partitions(node, name)})
 
@@ -108,12 +93,6 @@ class World(Deployment):
         self.scheduler.run_until(lambda: parent.state == "SEALED")
 
     # Clients.
-
-    def leader(self, partition: int = 0, name: str = "t") -> SimClient:
-        return self.client(self.leaders(name)[partition])
-
-    def coordinator(self, transactional_id: str) -> SimClient:
-        return self.client(self.cluster.coordinator_of(transactional_id).node_id if self.is_cluster else 0)
 
     def transaction(self, transactional_id: str = "tx") -> Producer:
         producer = Producer(self.coordinator(transactional_id), transactional_id, timeout_ms=600_000)

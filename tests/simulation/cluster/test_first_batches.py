@@ -7,10 +7,9 @@ from unittest.mock import patch
 import pytest
 
 from raftish.core.raft import NotNow
-from tests.simulation.admin.deployment import Deployment
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import Transactor
-from tests.support.sim.deployment import produced, send_produce
+from tests.support.sim.deployment import Deployment, produced, send_produce
 from tests.support.sim.node import batch
 from wire.errors import ErrorCode
 

@@ -7,9 +7,8 @@ from functools import partial
 from typing import Any
 
 from broker.app.cluster_node import ClusterNode
-from broker.app.environment import Environment
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE, claim
+from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE
 from broker.net.forwarding_client import POLL_S
 from raftish.core.config import Config
 from raftish.core.messages import Message
@@ -18,8 +17,9 @@ from raftish.net.datagram import Beat
 from tests.simulation.cluster.harness.sim_link import RelayedTo
 from tests.simulation.engine.clock import DriftingClock
 from tests.simulation.engine.loop import Process
-from tests.simulation.engine.machine import FaultyDisk, Machine, Refused, Worker
+from tests.simulation.engine.machine import FaultyDisk, Machine, Refused
 from tests.simulation.engine.peers import Peers
+from tests.support.sim.process import Peering
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 DISK_STALL_MS = 900
@@ -118,27 +118,17 @@ class ClusterMachine(Machine):
             super()._gave_up(error)
 
     def _launch(self, process: Process) -> None:
-        claim(self.disk, self.number)
         self.clock = DriftingClock(process)
         stall = {"disk_stall_timeout_ms": DISK_STALL_MS} if self.short_timeouts else {}
-        env = Environment(
-            self.number,
-            {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers},
-            self.disk,
-            self.clock,
-            # Unless the plan damages files, a repair could only hide a defect.
-            BrokerConfig(node_id=self.number, **{"repair_damaged_replicas": False} | stall | self.settings),
-            self,
-            self.random.random,
-            self._new_uuid,
-            self,
-            Worker(self.disk, process, self.random),
-            fatal=lambda error: process.call_soon(self._gave_up, error),
-            raft_config=RAFT if self.short_timeouts else Config(),
+        # Unless the plan damages files, a repair could only hide a defect.
+        config = BrokerConfig(
+            node_id=self.number, **{"repair_damaged_replicas": False} | stall | self.settings
         )
-        self.member = ClusterNode(env)
+        addresses = {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers}
+        self._load(
+            self.clock, config, Peering(addresses, self, self, RAFT if self.short_timeouts else Config())
+        )
         _observe_shards(self.member, self._on_shard)
-        self.member.advertised = (self.name, 9092)
         self.member.start()
         self._ready()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import traceback
-import uuid
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -15,12 +14,12 @@ from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
 from broker.net.session import Session
-from storage.cleanup.compaction_rewrite import rewrite
+from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
 from tests.simulation.engine.loop import Loop, Process
 from tests.simulation.engine.network import Network
 from tests.support.sim.disk import PowerCut, SimDisk
-from tests.support.sim.node import single_broker
+from tests.support.sim.process import SINGLE_BROKER, Peering, SimCompaction, load_node
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
 
@@ -30,25 +29,6 @@ REFUSALS = (CorruptLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
 
 class Refused(Exception):
     """The broker refused to start because its data directory is incomplete or damaged."""
-
-
-class Worker:
-    """Simulates the compaction process: a job runs and completes after random delays."""
-
-    def __init__(self, disk: SimDisk, process: Process, rng: random.Random) -> None:
-        self._disk = disk
-        self._process = process
-        self._random = rng
-
-    def run(self, job: Any, done: Callable[[Any], None]) -> None:
-        self._process.call_later(1 + 50 * self._random.random(), self._finish, job, done)
-
-    def _finish(self, job: Any, done: Callable[[Any], None]) -> None:
-        try:
-            outcome = rewrite(self._disk, job)
-        except (OSError, CorruptLog) as error:
-            outcome = str(error)
-        self._process.call_later(50 * self._random.random(), done, outcome)
 
 
 class FaultyDisk(SimDisk):
@@ -123,9 +103,6 @@ class Machine:
             return self.flush_ms * (10 + 100 * draw())
         return self.flush_ms * (0.2 + 1.6 * draw())
 
-    def _new_uuid(self) -> uuid.UUID:
-        return uuid.UUID(int=self.random.getrandbits(128), version=4)
-
     def new_session(self, transport: Any, *, from_peer: bool = False) -> Session:
         assert self.node is not None
         return Session(self.node, transport, "sim", on_fault=self._session_fault, from_peer=from_peer)
@@ -166,16 +143,22 @@ class Machine:
             self.on_fault(f"startup failed without an error message: {self.refusal}")
             raise Refused(self.refusal) from error
 
-    def _launch(self, process: Process) -> None:
-        self.member = single_broker(
+    def _load(self, clock: Scheduler, config: BrokerConfig, peering: Peering = SINGLE_BROKER) -> None:
+        process = self.process
+        self.member = load_node(
             self.disk,
-            process,
-            BrokerConfig(**self.settings),
-            new_uuid=self._new_uuid,
-            compaction_worker=Worker(self.disk, process, self.random),
+            clock,
+            config,
+            self.random,
             fatal=lambda error: process.call_soon(self._gave_up, error),
             host=self.name,
+            peering=peering,
+            compaction=SimCompaction(self.disk, process, lambda: 1 + 50 * self.random.random()),
         )
+
+    def _launch(self, process: Process) -> None:
+        self._load(process, BrokerConfig(**self.settings))
+        self.member.start()
         when_serving(self.member, self._recovered)
 
     def _recovered(self) -> None:

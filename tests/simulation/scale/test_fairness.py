@@ -20,7 +20,7 @@ import pytest
 from broker.api.table import HANDLERS
 from broker.net.session import Session
 from tests.support.raw.batches import batch
-from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
+from tests.support.sim.deployment import NODE_COUNTS, Deployment
 from tests.support.sim.node import SimClient
 from tests.support.sim.routing import coordinator_key
 from wire import codec
@@ -40,7 +40,7 @@ TOPIC, GROUP, TRANSACTION = "wide", "large", "open"
 class Probe:
     """One connection whose requests are measured. Work that goes to a worker thread is not counted."""
 
-    def __init__(self, brokers: SimDeployment, client: SimClient) -> None:
+    def __init__(self, brokers: Deployment, client: SimClient) -> None:
         self._scheduler = brokers.scheduler
         self._session = Session(
             client.session._node, self, "probe", on_fault=self._fault, offload=self._offload
@@ -120,10 +120,10 @@ def frame(key: int, version: int, **fields: Any) -> bytes:
     return codec.encode_request(key, version, 1, "probe", codec.build_request(key, version, None, **fields))
 
 
-def populated(nodes: int, partitions: int = PARTITIONS) -> SimDeployment:
+def populated(nodes: int, partitions: int = PARTITIONS) -> Deployment:
     """A topic with many partitions, a group with an offset in each, and a transaction that spans them."""
-    brokers = SimDeployment(nodes)
-    brokers.create_topic(TOPIC, partitions)
+    brokers = Deployment(nodes, segment_bytes=1 << 30)
+    brokers.add_topic(TOPIC, partitions)
     client = brokers.coordinator(GROUP)
     offsets: list[Any] = [{"partition_index": index, "committed_offset": 1} for index in range(partitions)]
     offsets[0]["committed_metadata"] = "m" * 4_000
@@ -243,11 +243,11 @@ ON_THE_LEADER = {
 @pytest.mark.parametrize(("key", "path"), CASES)
 def test_a_long_array_does_not_stall_the_loop(key: int, path: tuple[str, ...], step: int, nodes: int) -> None:
     brokers = populated(nodes) if key in DESTRUCTIVE else shared(nodes)
-    client, version = brokers.leader(TOPIC), version_of(key)
+    client, version = brokers.leader(0, TOPIC), version_of(key)
     request, topic_id = message_class(key, version, "request"), client.session._node.topics.get(TOPIC).id
     if key not in ON_THE_LEADER:
         name = coordinator_key(key, filled(request, (), 0, topic_id))
-        client = brokers.controller() if name is None else brokers.coordinator(name)
+        client = brokers.client() if name is None else brokers.coordinator(name)
     if key not in DESTRUCTIVE:  # the first request of an API imports more schemas
         Probe(brokers, client).run(frame(key, version, **filled(request, (), 0, topic_id)))
     probe = Probe(brokers, client)
@@ -268,10 +268,10 @@ def test_a_group_that_is_named_200_times_is_listed_once(nodes: int) -> None:
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_a_batch_of_90_000_records_is_validated_and_searched_off_the_loop(nodes: int) -> None:
-    brokers = SimDeployment(nodes)
-    brokers.create_topic(TOPIC)
+    brokers = Deployment(nodes, segment_bytes=1 << 30)
+    brokers.add_topic(TOPIC)
     records = batch([b""] * 90_000)
-    probe = Probe(brokers, brokers.leader(TOPIC))
+    probe = Probe(brokers, brokers.leader(0, TOPIC))
     data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": records}]}]
     probe.run(frame(ApiKey.PRODUCE, 12, acks=-1, timeout=30_000, topic_data=data))
     topic = {"name": TOPIC, "partitions": [{"partition_index": 0, "timestamp": -3}]}
@@ -286,15 +286,15 @@ def test_a_batch_of_90_000_records_is_validated_and_searched_off_the_loop(nodes:
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_pipelined_small_requests_share_the_budget(nodes: int) -> None:
     brokers = shared(nodes)
-    probe = Probe(brokers, brokers.controller())
+    probe = Probe(brokers, brokers.client())
     probe.run(frame(ApiKey.METADATA, 12, topics=None) * 20, 20)
     assert probe.largest_iteration <= MAX_CALLS < probe.total_calls
 
 
 def test_a_large_request_is_forwarded_without_stalling() -> None:
     brokers = shared(3)
-    node = next(node for node in brokers.world.members if node != brokers.world.controller().node_id)
-    probe = Probe(brokers, brokers.world.client(node))
+    node = next(node for node in brokers.cluster.members if node != brokers.cluster.controller().node_id)
+    probe = Probe(brokers, brokers.cluster.client(node))
     probe.run(frame(ApiKey.DELETE_TOPICS, 5, topic_names=["absent"] * 20_000, timeout=30_000))
     assert probe.largest_iteration <= MAX_CALLS
 
@@ -304,7 +304,7 @@ def test_a_transactional_produce_is_verified_without_stalling() -> None:
     parts = [
         {"index": 0, "records": batch([b"v"], pid=1 << 40, epoch=0, sequence=0, transactional=True)}
     ] * ITEMS
-    probe = Probe(brokers, brokers.leader(TOPIC))
+    probe = Probe(brokers, brokers.leader(0, TOPIC))
     data = [{"name": TOPIC, "partition_data": parts}]
     probe.run(frame(ApiKey.PRODUCE, 12, transactional_id=TRANSACTION, acks=-1, topic_data=data))
     assert probe.largest_iteration <= MAX_CALLS
@@ -312,18 +312,18 @@ def test_a_transactional_produce_is_verified_without_stalling() -> None:
 
 def test_small_requests_that_decompress_to_much_take_many_iterations() -> None:
     """Decompression runs in native code, which the call count does not see."""
-    brokers = SimDeployment(1)
-    brokers.create_topic(TOPIC)
+    brokers = Deployment(1)
+    brokers.add_topic(TOPIC)
     records = build_batch([Record(None, bytes(1_000_000))], compression=COMPRESSION_ZSTD)
     data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": records}]}]
     before = brokers.scheduler.turns
-    Probe(brokers, brokers.leader(TOPIC)).run(frame(ApiKey.PRODUCE, 12, acks=1, topic_data=data) * 60, 60)
+    Probe(brokers, brokers.leader(0, TOPIC)).run(frame(ApiKey.PRODUCE, 12, acks=1, topic_data=data) * 60, 60)
     assert brokers.scheduler.turns - before >= 30
 
 
 def test_creating_many_topics_does_not_stall_the_loop() -> None:
-    brokers = SimDeployment(1)
-    probe = Probe(brokers, brokers.controller())
+    brokers = Deployment(1)
+    probe = Probe(brokers, brokers.client())
     topics = [{"name": f"t{number}", "num_partitions": 1, "replication_factor": 1} for number in range(200)]
     probe.run(frame(ApiKey.CREATE_TOPICS, 7, topics=topics, timeout=30_000))
     assert probe.largest_iteration <= MAX_CALLS < probe.total_calls
@@ -331,10 +331,10 @@ def test_creating_many_topics_does_not_stall_the_loop() -> None:
 
 def test_a_fetch_that_pauses_does_not_miss_a_write() -> None:
     """Some of the writes land after partition 0 was read and before the fetch has registered its waiters."""
-    brokers = SimDeployment(1)
-    brokers.create_topic(TOPIC, 3_000)
-    brokers.world.disk.flush_delay_ms = 0
-    reader, writer = brokers.controller(), brokers.controller()
+    brokers = Deployment(1)
+    brokers.add_topic(TOPIC, 3_000)
+    brokers.disk(0).flush_delay_ms = 0
+    reader, writer = brokers.client(), brokers.client()
     others = [{"partition": index, "partition_max_bytes": 1 << 20} for index in range(1, 3_000)]
     data = [{"name": TOPIC, "partition_data": [{"index": 0, "records": batch([b"v"])}]}]
     for offset in range(5):
@@ -347,5 +347,5 @@ def test_a_fetch_that_pauses_does_not_miss_a_write() -> None:
             brokers.scheduler.run_iteration()
         writer.send(ApiKey.PRODUCE, 12, acks=-1, timeout=30_000, topic_data=data)
         start_ms = brokers.scheduler.now_ms()
-        assert brokers.response(reader, request).responses[0].partitions[0].records
+        assert reader.wait(request).responses[0].partitions[0].records
         assert brokers.scheduler.now_ms() - start_ms < 1_000

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import random
-import uuid
 from collections.abc import Callable, Sequence
 from typing import Any
 from weakref import WeakSet
 
 from broker.app.cluster_node import ClusterNode
-from broker.app.environment import Environment
-from broker.app.no_peers import NoPeers
 from broker.app.request_router import RequestRouter
 from broker.app.single_broker import when_serving
 from broker.config.broker_config import BrokerConfig
@@ -18,21 +15,14 @@ from broker.controller.controller import Controller
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import Groups
 from broker.groups.offsets import GroupOffsets
-from broker.metadata.data_directory import claim
 from broker.metadata.records import directory
 from broker.net.session import Session
 from broker.replicas.topics import RangeTopics
 from broker.security.caller import Caller
-from broker.tiering.interfaces import Workers
-from raftish.core.config import Config
-from storage.cleanup.compaction_job import Job, JobDone, Worker
-from storage.cleanup.compaction_rewrite import rewrite
-from storage.io.clock import Scheduler
-from storage.io.disk import Disk
-from storage.segment.format import CorruptLog
-from tests.support.sim.bucket import SimBucket, SimWorkers
+from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
+from tests.support.sim.process import load_node
 from txn.coordinator.coordinator import Coordinator
 from txn.store import MetaStore
 from wire import codec
@@ -116,59 +106,6 @@ class SimClient:
         return self.answers[number]
 
 
-class InlineCompaction:
-    """A compaction worker that runs each job on the event loop, 1 ms after it is submitted."""
-
-    def __init__(self, disk: SimDisk, scheduler: SimScheduler) -> None:
-        self._disk = disk
-        self._scheduler = scheduler
-
-    def run(self, job: Job, done: JobDone) -> None:
-        self._scheduler.call_later(1, self._work, job, done)
-
-    def _work(self, job: Job, done: JobDone) -> None:
-        try:
-            outcome = rewrite(self._disk, job)
-        except (OSError, CorruptLog) as error:
-            done(str(error))
-        else:
-            done(outcome)
-
-
-def single_broker(
-    disk: Disk,
-    scheduler: Scheduler,
-    config: BrokerConfig,
-    *,
-    new_uuid: Callable[[], uuid.UUID],
-    compaction_worker: Worker,
-    fatal: Callable[[Exception], None],
-    remote_workers: Workers | None = None,
-    host: str = "sim",
-) -> ClusterNode:
-    """Load and start a node without peers, as `sealog serve` does. Wait for `when_serving` before using it."""
-    claim(disk, config.node_id)
-    env = Environment(
-        config.node_id,
-        {},
-        disk,
-        scheduler,
-        config,
-        NoPeers(),
-        lambda: 0.5,
-        new_uuid,
-        NoPeers(),
-        compaction_worker,
-        fatal=fatal,
-        raft_config=Config(),
-        remote_workers=remote_workers,
-    )
-    node = ClusterNode(env)
-    node.advertised = (host, 9092)
-    node.start()
-    return node
-
-
 def serving_shard(member: ClusterNode, scheduler: SimScheduler, key: str) -> CoordinatorShard:
     """Return the shard of `key`, which `member` must lead, as soon as it serves."""
     number = member.shards.number_of(key)
@@ -196,22 +133,14 @@ class SimNode:
         self.failures: list[Exception]
         self.start()
 
-    def _new_uuid(self) -> uuid.UUID:
-        return uuid.UUID(int=self._random.getrandbits(128), version=4)
-
     def start(self) -> None:
         ready: list[None] = []
         self.failures = []
         self._clients: WeakSet[SimClient] = WeakSet()
-        self.member = single_broker(
-            self.disk,
-            self.scheduler,
-            self.config,
-            new_uuid=self._new_uuid,
-            compaction_worker=InlineCompaction(self.disk, self.scheduler),
-            fatal=self._fail,
-            remote_workers=SimWorkers(self.bucket, self.disk, self.scheduler),
+        self.member = load_node(
+            self.disk, self.scheduler, self.config, self._random, fatal=self._fail, bucket=self.bucket
         )
+        self.member.start()
         when_serving(self.member, lambda: ready.append(None))
         self.scheduler.run_until(lambda: bool(ready or self.failures), max_ms=60_000)
         if self.failures:

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from broker.peers.transactions import TransactionMessages
-from tests.simulation.admin.deployment import new_topic
+from tests.support.sim.deployment import new_topic
 from tests.support.sim.node import SimClient
 from tests.system.bench.cluster_load import ClusterLoad
 from tests.system.bench.counts import ROOT, WARM_UP, count

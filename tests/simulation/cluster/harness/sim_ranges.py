@@ -7,25 +7,21 @@ from __future__ import annotations
 
 import contextlib
 import random
-import uuid
+from collections import Counter
 from dataclasses import replace
 
 import msgspec
 
-from broker.app.cluster_node import ClusterNode
-from broker.app.environment import Environment
 from broker.config.broker_config import BrokerConfig
-from broker.metadata.data_directory import claim
 from broker.metadata.node_registry import NodeState
 from broker.net.session import Session
 from broker.replicas.raft.term_tasks import TermTasks
-from storage.cleanup.compaction_rewrite import rewrite
-from storage.segment.format import CorruptLog
 from tests.simulation.cluster.harness.sim_link import RAFT, Link, RelayedTo, nothing_is_lost
-from tests.support.sim.bucket import SimBucket, SimWorkers
+from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimClient, batch
+from tests.support.sim.process import Peering, SimCompaction, load_node
 from txn.store import MetaStoreError
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
@@ -55,29 +51,6 @@ class Relay:
             RelayedTo(lambda transport: Session(there.node, transport, "relay", from_peer=True), frame, done)
 
 
-class SimCompaction:
-    """A `storage.cleanup.compaction_job.Worker` that delays both the rewrite and its callback at random."""
-
-    def __init__(self, cluster, node, life):
-        self.cluster = cluster
-        self.disk = cluster.disks[node]
-        self.life = life
-
-    def _later(self, call, *args):
-        self.life.call_later(self.cluster.rng.choice((1, 10, 200)), call, *args)
-
-    def run(self, job, done):
-        self._later(self._work, job, done)
-
-    def _work(self, job, done):
-        try:
-            outcome = rewrite(self.disk, job)
-        except (OSError, CorruptLog) as error:
-            outcome = str(error)  # The replica has been removed meanwhile.
-        self.cluster.jobs[not isinstance(outcome, str)] += 1
-        self._later(done, outcome)
-
-
 class SimRanges:
     lost = staticmethod(nothing_is_lost)
 
@@ -97,7 +70,7 @@ class SimRanges:
         self.bucket = SimBucket(seed)
         self.told: dict[int, tuple[int, ...]] = {}
         """The `--peers` list of each node that joined later."""
-        self.jobs = {True: 0, False: 0}
+        self.jobs = Counter()
         """Number of compaction jobs that succeeded (True) and failed (False)."""
         self.removed: set[int] = set()
         """Nodes that were removed from the cluster and have shut down."""
@@ -111,26 +84,25 @@ class SimRanges:
         life = self.lives[node] = TermTasks(self.scheduler)
         # Flushes that were pending at the power cut never complete.
         disk = self.disks[node]
-        self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)
-        claim(self.disks[node], node)
-        env = Environment(
-            node,
-            {name: (f"peer-{name}", 1) for name in self.told.get(node, self.names)},
-            self.disks[node],
+        disk = self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)
+        addresses = {name: (f"peer-{name}", 1) for name in self.told.get(node, self.names)}
+        member = self.members[node] = load_node(
+            disk,
             life,
             msgspec.structs.replace(self.config, node_id=node, broker_rack=self.racks.get(node, "")),
-            Link(self, node, life),
-            self.rng.random,
-            lambda: uuid.UUID(int=self.rng.getrandbits(128), version=4),
-            Relay(self, node),
-            SimCompaction(self, node, life),
+            self.rng,
             fatal=lambda error: self._failed(node, error),
-            raft_config=RAFT,
-            remote_workers=SimWorkers(self.bucket, self.disks[node], life),
+            host=f"sim-{node}",
+            peering=Peering(addresses, Link(self, node, life), Relay(self, node), RAFT),
+            compaction=SimCompaction(
+                disk,
+                life,
+                lambda: self.rng.choice((1, 10, 200)),
+                lambda succeeded: self.jobs.update([succeeded]),
+            ),
+            bucket=self.bucket,
         )
-        member = self.members[node] = ClusterNode(env)
         member.rpc._report = self.fatal.append  # a node must understand all that its peers send
-        member.advertised = (f"sim-{node}", 9092)
         member.start()
 
     def link_delay_ms(self):

@@ -5,17 +5,16 @@ from __future__ import annotations
 import pytest
 
 from storage.segment.format import CorruptLog
-from tests.support.sim.deployment import SimDeployment, listed, produced, send_produce
+from tests.support.sim.deployment import Deployment, listed, produced, send_produce
 from tests.support.sim.node import SimNode, batch
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 
-def with_topic() -> tuple[SimDeployment, SimNode]:
-    deployment = SimDeployment(1)
-    deployment.create_topic("t")
-    assert isinstance(deployment.world, SimNode)
-    return deployment, deployment.world
+def with_topic() -> tuple[Deployment, SimNode]:
+    deployment = Deployment(1)
+    deployment.add_topic("t")
+    return deployment, deployment.single
 
 
 def loss_terms(world: SimNode) -> set[int]:
@@ -51,15 +50,15 @@ def test_a_power_cut_counts_as_a_loss_after_a_start_that_was_killed() -> None:
 
 @pytest.mark.parametrize("flush_delay_ms", [0.1, 30])
 def test_new_partitions_can_be_used_as_soon_as_the_response_arrives(flush_delay_ms: float) -> None:
-    deployment = SimDeployment(1, flush_delay_ms=flush_delay_ms)
-    client = deployment.controller()
+    deployment = Deployment(1, flush_delay_ms=flush_delay_ms)
+    client = deployment.client()
 
     def end_offset(index: int) -> tuple[ErrorCode, int]:
         topics = [{"name": "t", "partitions": [{"partition_index": index, "timestamp": -1}]}]
         found = listed(client.ask(ApiKey.LIST_OFFSETS, 7, replica_id=-1, topics=topics))
         return found.error_code, found.offset
 
-    deployment.create_topic("t")
+    deployment.add_topic("t")
     assert end_offset(0) == (ErrorCode.none, 0)
     client.ask(ApiKey.CREATE_PARTITIONS, 3, topics=[{"name": "t", "count": 2, "assignments": None}])
     assert end_offset(1) == (ErrorCode.none, 0)
@@ -97,7 +96,7 @@ def test_a_range_whose_flush_failed_refuses_writes_and_serves_reads() -> None:
     world.disk.fail("flush", ".seg")
     client = world.client()
     for _ in range(2):
-        response = deployment.response(client, send_produce(client, "t", batch(b"b")))
+        response = client.wait(send_produce(client, "t", batch(b"b")))
         assert produced(response).error_code is ErrorCode.kafka_storage_error
     assert len(deployment.batches("t")) == 1
     assert deployment.list_offset("t", -1).offset == 1

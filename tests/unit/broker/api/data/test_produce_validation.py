@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.raw.batches import CONTROL, GZIP, batch, batch_of, record
 from tests.support.sim.admin import BROKER, SET, TOPIC, change
-from tests.support.sim.deployment import NODE_COUNTS, SimDeployment, produced, send_produce
+from tests.support.sim.deployment import NODE_COUNTS, Deployment, produced, send_produce
 from tests.support.sim.node import SimClient
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -25,14 +25,14 @@ def without_max_timestamp(honest: bytes) -> bytes:
     return rewrite_batch(parse_header(honest), honest[BATCH_HEADER_SIZE:], attributes=0, max_timestamp=-1)
 
 
-def values(brokers: SimDeployment, topic: str) -> list[bytes | None]:
+def values(brokers: Deployment, topic: str) -> list[bytes | None]:
     return [
         one.value for stored in brokers.batches(topic) for one in iterate_records(stored, verify_crc=True)
     ]
 
 
-def test_a_batch_whose_body_contradicts_its_header_leaves_the_log_unchanged(brokers: SimDeployment) -> None:
-    brokers.create_topic("t")
+def test_a_batch_whose_body_contradicts_its_header_leaves_the_log_unchanged(brokers: Deployment) -> None:
+    brokers.add_topic("t")
     three = b"".join(record(delta, None, b"v") for delta in range(3))
     for malformed in (
         batch_of(b"\xff" * 30, 1),
@@ -47,8 +47,8 @@ def test_a_batch_whose_body_contradicts_its_header_leaves_the_log_unchanged(brok
     assert values(brokers, "t") == [b"good"]
 
 
-def test_a_batch_with_extra_or_missing_bytes_leaves_the_log_unchanged(brokers: SimDeployment) -> None:
-    brokers.create_topic("t")
+def test_a_batch_with_extra_or_missing_bytes_leaves_the_log_unchanged(brokers: Deployment) -> None:
+    brokers.add_topic("t")
     one = record(0, None, b"v")
     for malformed in (
         batch_of(b"", 0),
@@ -72,8 +72,8 @@ def test_a_batch_with_extra_or_missing_bytes_leaves_the_log_unchanged(brokers: S
 
 @pytest.mark.parametrize("nodes", NODE_COUNTS)
 def test_a_missing_max_timestamp_is_computed_for_look_ups_and_retention(nodes: int) -> None:
-    brokers = SimDeployment(nodes, retention_check_interval_ms=500)
-    brokers.create_topic("t", retention_ms=5_000, segment_ms=1_000)
+    brokers = Deployment(nodes, segment_bytes=1 << 30, retention_check_interval_ms=500)
+    brokers.add_topic("t", retention_ms=5_000, segment_ms=1_000)
     now_ms = brokers.scheduler.now_ms()
     brokers.produce("t", without_max_timestamp(batch([b"v"], timestamp_ms=now_ms)))
     assert parse_header(brokers.batches("t")[0]).max_timestamp == now_ms
@@ -85,9 +85,9 @@ def test_a_missing_max_timestamp_is_computed_for_look_ups_and_retention(nodes: i
     assert brokers.list_offset("t", EARLIEST).offset == 1
 
 
-def test_a_missing_max_timestamp_does_not_defeat_the_compaction_lag(brokers: SimDeployment) -> None:
+def test_a_missing_max_timestamp_does_not_defeat_the_compaction_lag(brokers: Deployment) -> None:
     for topic, lag_ms in (("lagging", 60_000), ("control", 0)):
-        brokers.create_topic(
+        brokers.add_topic(
             topic,
             cleanup_policy="compact",
             segment_ms=1_000,
@@ -102,8 +102,8 @@ def test_a_missing_max_timestamp_does_not_defeat_the_compaction_lag(brokers: Sim
     assert (values(brokers, "lagging"), values(brokers, "control")) == ([b"old", b"new"], [b"new"])
 
 
-def test_records_without_a_key_are_named_on_a_compacted_topic(brokers: SimDeployment) -> None:
-    brokers.create_topic("t", cleanup_policy="compact")
+def test_records_without_a_key_are_named_on_a_compacted_topic(brokers: Deployment) -> None:
+    brokers.add_topic("t", cleanup_policy="compact")
     result = brokers.produce("t", batch([(None if index % 10 == 3 else b"k", b"v") for index in range(100)]))
     assert result.error_code is ErrorCode.invalid_record
     assert [error.batch_index for error in result.record_errors] == list(range(3, 100, 10))
@@ -111,29 +111,29 @@ def test_records_without_a_key_are_named_on_a_compacted_topic(brokers: SimDeploy
     assert brokers.list_offset("t", LATEST).offset == 0
 
 
-def test_batches_are_stored_in_the_codec_of_the_topic(brokers: SimDeployment) -> None:
+def test_batches_are_stored_in_the_codec_of_the_topic(brokers: Deployment) -> None:
     small, large = b"small" * 20, bytes(900_000)
     for name, codec in CODECS.items():
-        brokers.create_topic(name, compression_type=name)
+        brokers.add_topic(name, compression_type=name)
         brokers.produce(name, batch([small]))
         brokers.produce(name, build_batch([Record(None, large)], compression=COMPRESSION_ZSTD))
         assert [parse_header(stored).compression for stored in brokers.batches(name)] == [codec] * 2
         assert values(brokers, name) == [small, large]
 
 
-def test_batches_stay_in_order_when_one_is_validated_in_a_worker(brokers: SimDeployment) -> None:
-    brokers.create_topic("t")
-    client = brokers.leader("t")
+def test_batches_stay_in_order_when_one_is_validated_in_a_worker(brokers: Deployment) -> None:
+    brokers.add_topic("t")
+    client = brokers.leader()
     large = build_batch([Record(None, bytes(3 << 20))], compression=COMPRESSION_ZSTD)
     malformed = batch_of(large[BATCH_HEADER_SIZE:], 2, attributes=COMPRESSION_ZSTD)
     requests = [send_produce(client, "t", one) for one in (large, batch([b"a"]), malformed, batch([b"b"]))]
-    assert [produced(brokers.response(client, one)).base_offset for one in requests] == [0, 1, -1, 2]
+    assert [produced(client.wait(one)).base_offset for one in requests] == [0, 1, -1, 2]
 
 
 def test_a_fenced_producer_gets_the_same_error_for_a_batch_validated_in_a_worker(
-    brokers: SimDeployment,
+    brokers: Deployment,
 ) -> None:
-    brokers.create_topic("t")
+    brokers.add_topic("t")
     coordinator = brokers.coordinator("id")
     fenced, _ = (
         coordinator.ask(ApiKey.INIT_PRODUCER_ID, 4, transactional_id="id", transaction_timeout=60_000)
@@ -166,14 +166,14 @@ def arriving_in_pieces(client: SimClient) -> SimClient:
     return client
 
 
-def test_a_record_above_the_default_limit_is_stored_when_the_topic_allows_it(brokers: SimDeployment) -> None:
-    brokers.create_topic("t", max_message_bytes=10_485_760)
-    client = arriving_in_pieces(brokers.leader("t"))
+def test_a_record_above_the_default_limit_is_stored_when_the_topic_allows_it(brokers: Deployment) -> None:
+    brokers.add_topic("t", max_message_bytes=10_485_760)
+    client = arriving_in_pieces(brokers.leader())
     sent = [random.Random(1).randbytes(5_000_000), b"small"]
     requests = [
         send_produce(client, "t", batch([one], pid=7, epoch=0, sequence=at)) for at, one in enumerate(sent)
     ]
-    assert [produced(brokers.response(client, one)).base_offset for one in requests] == [0, 1]
+    assert [produced(client.wait(one)).base_offset for one in requests] == [0, 1]
     assert values(brokers, "t") == sent
 
 
@@ -181,32 +181,30 @@ def test_a_record_above_the_default_limit_is_stored_when_the_topic_allows_it(bro
     ("kind", "name", "setting"), [(TOPIC, "t", "max.message.bytes"), (BROKER, "", "message.max.bytes")]
 )
 def test_a_raised_size_limit_applies_to_an_existing_topic(
-    brokers: SimDeployment, kind: int, name: str, setting: str
+    brokers: Deployment, kind: int, name: str, setting: str
 ) -> None:
-    brokers.create_topic("t")
-    client = arriving_in_pieces(brokers.leader("t"))
+    brokers.add_topic("t")
+    client = arriving_in_pieces(brokers.leader())
     value = random.Random(1).randbytes(2_000_000)
 
     def produce() -> ErrorCode:
-        return produced(brokers.response(client, send_produce(client, "t", batch([value])))).error_code
+        return produced(client.wait(send_produce(client, "t", batch([value])))).error_code
 
     assert produce() is ErrorCode.message_too_large
-    assert change(brokers.controller(), kind, name, [(setting, SET, "3000000")])[0] is ErrorCode.none
+    assert change(brokers.client(), kind, name, [(setting, SET, "3000000")])[0] is ErrorCode.none
     brokers.scheduler.advance(300)
     assert produce() is ErrorCode.none
     assert values(brokers, "t") == [value]
 
 
-def test_a_later_batch_does_not_overtake_one_that_must_be_retried(brokers: SimDeployment) -> None:
-    brokers.create_topic("t")
-    client = brokers.leader("t")
+def test_a_later_batch_does_not_overtake_one_that_must_be_retried(brokers: Deployment) -> None:
+    brokers.add_topic("t")
+    client = brokers.leader()
     first, second = (batch([b"%d" % at], pid=7, epoch=0, sequence=at) for at in range(2))
     damaged = first[:-1] + b"\xff"
-    results = [
-        produced(brokers.response(client, send_produce(client, "t", one))) for one in (damaged, second)
-    ]
+    results = [produced(client.wait(send_produce(client, "t", one))) for one in (damaged, second)]
     assert results[0].error_code is ErrorCode.corrupt_message
     assert results[1].error_code in (ErrorCode.out_of_order_sequence_number, ErrorCode.not_enough_replicas)
     for one in (first, second):
-        brokers.response(client, send_produce(client, "t", one))
+        client.wait(send_produce(client, "t", one))
     assert values(brokers, "t") == [b"0", b"1"]

@@ -6,8 +6,8 @@ import errno
 
 import pytest
 
-from tests.support.sim.deployment import SimDeployment, produced, send_produce
-from tests.support.sim.node import SimNode, batch
+from tests.support.sim.deployment import Deployment, produced, send_produce
+from tests.support.sim.node import batch
 from tests.support.sim.producer import Producer, fetch_fields, produce_fields
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -17,14 +17,10 @@ DELAY_MS = 150
 VALUE = b"x" * 20_000
 
 
-def places(brokers: SimDeployment, topic: str):
+def places(brokers: Deployment, topic: str):
     """Return (disk, directory of the topic's log) by node."""
-    world = brokers.world
-    if isinstance(world, SimNode):
-        return {0: (world.disk, world.node.topics.get(topic).partitions[0].log.directory)}
     return {
-        node: (world.disks[node], member.topics.get(topic).partitions[0].log.directory)
-        for node, member in world.members.items()
+        node: (brokers.disk(node), brokers.partitions(node, topic)[0].log.directory) for node in brokers.nodes
     }
 
 
@@ -45,7 +41,7 @@ def waits(brokers):
 
 def commit_ms(brokers):
     """Return how long a transaction on the other topic takes."""
-    producer = Producer(brokers.leader("other"), "bystander")
+    producer = Producer(brokers.leader(0, "other"), "bystander")
     assert producer.init() is ErrorCode.none
     began_ms = brokers.scheduler.now_ms()
     assert producer.send("other", {0: [b"x"]}) == {0: ErrorCode.none}
@@ -56,17 +52,17 @@ def commit_ms(brokers):
 @pytest.fixture(autouse=True)
 def topics(brokers):
     for topic in ("slow", "other"):
-        brokers.create_topic(topic)
+        brokers.add_topic(topic)
 
 
 @pytest.mark.parametrize("acks", [1, -1])
 def test_a_slow_write_delays_only_its_own_response(brokers, acks):
     slow_down_writes(places(brokers, "slow").values())
-    client = brokers.leader("slow")
+    client = brokers.leader(0, "slow")
     request = send_produce(client, "slow", batch(VALUE), acks=acks)
     assert commit_ms(brokers) < DELAY_MS / 2
     assert request not in client.answers
-    assert produced(brokers.response(client, request)).error_code is ErrorCode.none
+    assert produced(client.wait(request)).error_code is ErrorCode.none
     on_disk = [
         any(VALUE in disk.content(f"{directory}/{name}") for name in disk.list(directory))
         for disk, directory in places(brokers, "slow").values()
@@ -80,12 +76,12 @@ def test_a_slow_write_delays_only_its_own_response(brokers, acks):
 @pytest.mark.parametrize("slow", ["leader", "followers"])
 def test_a_transactional_write_is_acknowledged_only_when_it_would_survive_a_crash(brokers, slow):
     where = places(brokers, "slow")
-    leader = 0 if len(where) == 1 else brokers.world.leader("slow", 0)[0]
+    leader = brokers.leaders("slow")[0]
     slowed = [one for node, one in where.items() if len(where) == 1 or (node == leader) == (slow == "leader")]
     producer = Producer(brokers.coordinator("p"), "p")
     assert producer.init() is ErrorCode.none
     slow_down_writes(slowed)
-    producer.client = brokers.leader("slow")
+    producer.client = brokers.leader(0, "slow")
     assert producer.send("slow", {0: [VALUE]}) == {0: ErrorCode.none}
     assert any(
         VALUE in disk.content(f"{directory}/{name}")
@@ -99,7 +95,7 @@ def test_a_transactional_write_is_acknowledged_only_when_it_would_survive_a_cras
 
 def test_a_retry_of_a_batch_that_is_being_written_waits_too(brokers):
     slow_down_writes(places(brokers, "slow").values())
-    clients = [brokers.leader("slow") for _ in range(2)]
+    clients = [brokers.leader(0, "slow") for _ in range(2)]
     requests = []
     for client in clients:
         requests.append(
@@ -107,7 +103,9 @@ def test_a_retry_of_a_batch_that_is_being_written_waits_too(brokers):
         )
         brokers.scheduler.advance(DELAY_MS / 4)
     assert not clients[1].answers
-    assert [produced(brokers.response(*one)).base_offset for one in zip(clients, requests, strict=True)] == [
+    assert [
+        produced(client.wait(one)).base_offset for client, one in zip(clients, requests, strict=True)
+    ] == [
         0,
         0,
     ]
@@ -118,9 +116,9 @@ def test_a_write_that_fails_in_the_background_is_not_acknowledged(brokers):
     slow_down_writes(where)
     for disk, directory in where:
         disk.fail("write", directory, error=errno.EIO)
-    client = brokers.leader("slow")
+    client = brokers.leader(0, "slow")
     request = send_produce(client, "slow", batch(VALUE), acks=1)
-    assert produced(brokers.response(client, request)).error_code is not ErrorCode.none
+    assert produced(client.wait(request)).error_code is not ErrorCode.none
 
 
 def fill(brokers, count=6):
@@ -132,11 +130,11 @@ def fill(brokers, count=6):
 def test_a_cold_fetch_delays_only_its_own_response(brokers):
     fill(brokers)
     evict(places(brokers, "slow").values())
-    client = brokers.leader("slow")
+    client = brokers.leader(0, "slow")
     request = client.send(ApiKey.FETCH, 11, **fetch_fields("slow", 0, max_bytes=50_000))
     assert commit_ms(brokers) < DELAY_MS / 2
     assert request not in client.answers
-    assert brokers.response(client, request).responses[0].partitions[0].records.count(VALUE) == 2
+    assert client.wait(request).responses[0].partitions[0].records.count(VALUE) == 2
     assert [parse_header(one).base_offset for one in brokers.batches("slow")] == list(range(6))
     assert waits(brokers) == []
 
@@ -163,7 +161,7 @@ def test_a_read_ends_even_if_the_page_cache_keeps_nothing(brokers):
 @pytest.mark.parametrize("brokers", [3], indirect=True)
 @pytest.mark.parametrize("keeps_loads", [True, False])
 def test_a_follower_catches_up_from_a_cold_log(brokers, keeps_loads):
-    cluster = brokers.world
+    cluster = brokers.cluster
     leader = cluster.leader("slow", 0)[0]
     follower = next(node for node in cluster.members if node not in (leader, cluster.controller().node_id))
     client = cluster.client(leader)

@@ -10,8 +10,7 @@ import pytest
 from broker.replicas.raft import loss_record
 from broker.replicas.raft.loss_record import INTERVAL_MS, PATHS, LossRecord
 from storage.segment.format import CorruptLog
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
-from tests.support.sim.deployment import NODE_COUNTS, SimDeployment
+from tests.support.sim.deployment import NODE_COUNTS, Deployment
 from tests.support.sim.disk import SimMemory
 from tests.support.sim.layout import directory_of
 from tests.support.sim.node import SimNode
@@ -45,19 +44,18 @@ def world() -> SimNode:
 def test_a_remount_aborts_a_transaction_if_it_loses_its_write(
     nodes: int, write_delay_ms: int, is_lost: bool
 ) -> None:
-    brokers = SimDeployment(nodes, flush_linger_ms=60_000)
-    brokers.create_topic("t")
-    world = brokers.world
-    disks = world.disks if isinstance(world, SimRanges) else {0: world.disk}
-    for disk in disks.values():
+    brokers = Deployment(nodes, flush_linger_ms=60_000)
+    brokers.add_topic("t")
+    disks = [brokers.disk(node) for node in brokers.nodes]
+    for disk in disks:
         disk.write_delay_ms = lambda _: write_delay_ms
     producer = Producer(brokers.coordinator("p"), "p")
     producer.init()
-    producer.client = brokers.leader("t")
+    producer.client = brokers.leader()
     assert producer.send("t", {0: [b"the value"]}) == {0: ErrorCode.none}
     lost = {
         path
-        for disk in disks.values()
+        for disk in disks
         for path in disk.unflushed()
         if is_lost and path.endswith(".seg") and b"the value" in disk.content(path)
     }
@@ -65,13 +63,13 @@ def test_a_remount_aborts_a_transaction_if_it_loses_its_write(
     def keep(path: str) -> str:
         return "none" if path in lost else "all"
 
-    if isinstance(world, SimRanges):
-        for node in world.names:
-            world.cut_power(node)
-            disks[node] = disks[node].remount(0, keep=keep)
-            world.start(node, reboot=False)
+    if brokers.is_cluster:
+        for node in brokers.nodes:
+            brokers.cluster.cut_power(node)
+            brokers.cluster.disks[node] = disks[node].remount(0, keep=keep)
+            brokers.cluster.start(node, reboot=False)
     else:
-        world.remount(keep=keep)
+        brokers.single.remount(keep=keep)
     producer.client = brokers.coordinator("p")
     assert producer.end() is (ErrorCode.transaction_abortable if is_lost else ErrorCode.none)
 
