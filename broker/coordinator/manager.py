@@ -140,8 +140,6 @@ class ShardManager:
 
     def forget_topic(self, name: str) -> None:
         """Remove the partitions of a deleted topic from all transactions."""
-        for shard in self:
-            shard.offsets.pending.wake_all()
         for coordinator in self.coordinators():
             coordinator.forget_topic(name)
 

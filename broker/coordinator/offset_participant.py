@@ -121,8 +121,7 @@ class OffsetParticipant:
     def hold_for_sink(self, request: SinkOffsetsRequest, respond: Respond[Ack | Refused]) -> None:
         """Store the consumer offsets of a sink's batch as pending, joining their transaction first if necessary.
 
-        Unlike TxnOffsetCommit, this succeeds even if another transaction holds the same partitions. `respond` gets None
-        after a retriable error.
+        `respond` gets None after a retriable error.
         """
         producer, group_id = (request.producer_id, request.epoch), request.group_id
 

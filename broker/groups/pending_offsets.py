@@ -10,7 +10,7 @@ of transactions that may have committed.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Any, Final, Protocol
 from uuid import UUID
@@ -90,8 +90,6 @@ class PendingOffsets:
         self._closed: set[TxnKey] = set()
         self._committed: dict[TxnKey, int] = {}
         """Unresolved transactions whose offsets readers already get, and since which wall-clock time."""
-        self._waiting: dict[TxnKey, list[list[Callable[[], None]]]] = {}
-        """A callback waits for several transactions. The first to end takes it out of its inner list."""
         self._position = 0
         """Orders the pending offsets of one partition across a change of leader."""
         for key, record in sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3]):
@@ -127,21 +125,6 @@ class PendingOffsets:
         wanted = of_group if partitions is None else partitions
         return {held.transaction for at in wanted for held in of_group.get(at, ())} - self._committed.keys()
 
-    def when_ended(self, transactions: Iterable[TxnKey], callback: Callable[[], None]) -> Callable[[], None]:
-        """Call back once, when any of these transactions is closed, has an outcome, or has lost an offset.
-
-        Returns the function that cancels the wait.
-        """
-        once = [callback]
-        for key in transactions:
-            self._waiting[key] = [*filter(None, self._waiting.get(key, ())), once]
-        return once.clear
-
-    def wake_all(self) -> None:
-        """Resume all who wait in `when_ended`."""
-        for key in list(self._waiting):
-            self._wake(key)
-
     # Writes. They raise StoreFailed or InvalidOperation, and then change nothing.
 
     def hold(self, transaction: TxnKey, group_id: str, offsets: Offsets) -> None:
@@ -173,7 +156,6 @@ class PendingOffsets:
         lsn = self._apply(ops, dropped, lazily=False)
         for held in dropped:
             self._remove(held)
-            self._wake(held.transaction)
         return lsn
 
     # ParticipantLog.
@@ -197,8 +179,6 @@ class PendingOffsets:
             self._scheduler.call_soon(done, failure)
             return
         self._closed.update(transactions)
-        for key in transactions:
-            self._wake(key)
 
         def durable(error: Exception | None) -> None:
             for key, path in paths.items():
@@ -216,7 +196,6 @@ class PendingOffsets:
         for key in transactions:
             if key in self._by_transaction or key in self._closed:
                 self._committed.setdefault(key, self._scheduler.now_ms())
-                self._wake(key)
 
     def resolve(self, committed: list[TxnKey], aborted: list[TxnKey], done: Written) -> None:
         resolved = [*committed, *aborted]
@@ -291,7 +270,6 @@ class PendingOffsets:
         self._votes.pop(key, None)
         self._closed.discard(key)
         self._committed.pop(key, None)
-        self._wake(key)
 
     def _of(self, group_id: str, partition: PartitionId) -> list[_Held]:
         of_group = self._by_group.get(group_id)
@@ -316,11 +294,6 @@ class PendingOffsets:
             del self._by_group[held.group_id]
         if not of_transaction:
             del self._by_transaction[held.transaction]
-
-    def _wake(self, key: TxnKey) -> None:
-        for once in self._waiting.pop(key, ()):
-            if once:
-                self._scheduler.call_soon(once.pop())
 
 
 def committed_op(group_id: str, partition: PartitionId, offset: Offset, now_ms: int) -> Op:

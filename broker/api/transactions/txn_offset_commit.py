@@ -26,29 +26,16 @@ MEMBER_VERSION = 3
 
 @stepwise
 def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) -> Steps[None]:
-    checked = yield from check_offsets(node, request.topics, call.caller.owner)
-    yield from _commit(node, call, request, checked, None)
-
-
-def _commit(
-    node: CoordinatorShard,
-    call: Call,
-    request: TxnOffsetCommitRequest,
-    checked: CheckedOffsets,
-    joined: TxnKey | None,
-) -> Steps[None]:
     """Join the transaction and record the offsets.
 
     Every check is repeated after each wait, because the consumer group may have rebalanced meanwhile (KIP-447).
-
-    Args:
-        joined: The transaction that the request has waited in. The offsets must not join the producer's next one.
     """
+    checked = yield from check_offsets(node, request.topics, call.caller.owner)
     name, group_id = request.transactional_id, request.group_id
     producer = request.producer_id, request.producer_epoch
     implicit = call.version >= IMPLICIT_ADD_VERSION
-    participant, pending = node.participant, node.offsets.pending
-    asked: set[TxnKey] = set()
+    participant = node.participant
+    joined: TxnKey | None = None  # The offsets must not enter the producer's next transaction after a wait.
     while True:
         codes, offsets = checked.accepted(node, _validate(node, call, request, checked))
         reply = partial(_reply, call, request, codes)
@@ -74,26 +61,11 @@ def _commit(
                 )
             )
             return
+        if node.is_active_leader:
+            participant.hold(writer, group_id, offsets, reply)
+            return
         joined = writer.key
-        holders = pending.holders(group_id, offsets) - {joined}
-        if not holders <= asked:
-            asked |= holders
-            yield from result_of(partial(participant.settle, holders))
-        elif not node.is_active_leader:
-            yield pause(node.scheduler)
-        else:
-            break
-    if not holders:
-        participant.hold(writer, group_id, offsets, reply)
-    elif implicit:
-        reply(
-            KafkaError(ErrorCode.transaction_abortable, "another open transaction holds one of the offsets")
-        )
-    else:
-        # Older versions lack that error. The connection is not held, so the producer can abort meanwhile.
-        call.on_abandoned = pending.when_ended(
-            [joined, *holders], lambda: call.run(_commit(node, call, request, checked, joined))
-        )
+        yield pause(node.scheduler)
 
 
 def _validate(

@@ -348,7 +348,7 @@ def test_commit_is_seen_before_its_outcome_arrives():
     other = scene.new_producer("y")
     with shards_miss(Committed, Resolve):
         for offset, stable in ((7, False), (8, True)):
-            assert scene.send(offset) is OK, "an earlier transaction that has committed is no conflict"
+            assert scene.send(offset) is OK
             assert scene.end()
             assert scene.fetch(stable=stable) == offset
         assert scene.send(9) is OK

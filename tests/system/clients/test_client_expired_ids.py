@@ -1,13 +1,12 @@
 """When an idle transactional id expires, each client gets an error promptly, and a new producer can reuse the id.
 
-In Redpanda issue 15766, a librdkafka producer with an expired id hangs forever. Apache Kafka would give the old
-producer a
-new epoch. sealog does not (txn/coordinator/id_expiry.py), so the producer fails with a fatal error.
+In Redpanda issue 15766, a librdkafka producer with an expired id hangs forever. As in Apache Kafka, a client
+that bumps its epoch after that error continues with a new producer id.
 """
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 
@@ -19,6 +18,9 @@ from tests.system.clients.fixtures import Opened
 from tests.system.clients.scenario_tools import eventually, send_all, take, transaction, values
 
 Unique = Callable[[str], str]
+
+CONTINUING = {"confluent-kafka"}
+"""The other clients treat INVALID_PRODUCER_ID_MAPPING as fatal."""
 
 CONFIG = """
 transactional_id_expiration_ms = 3000
@@ -56,24 +58,26 @@ def test_an_expired_id_fails_promptly_and_can_be_reused(
         transaction(producer, {partition: [b"one"]})
         eventually(lambda: transactional_id not in known(), "its expiry")
 
-    def make_progress() -> None:
+    def make_progress(value: bytes = b"lost") -> None:
         producer.begin()
-        send_all(producer, partition, [b"lost"])
+        send_all(producer, partition, [value])
         producer.flush()
         producer.commit()
 
     def abort_and_go_on() -> None:
         producer.abort()
-        make_progress()
+        make_progress(b"again")
 
     with pytest.raises(Exception):  # noqa: B017 - each client has its own
         make_progress()
     began = time.monotonic()
-    with pytest.raises(Exception):  # noqa: B017 - the end of this producer
+    continues = opened.client.name in CONTINUING
+    with nullcontext() if continues else pytest.raises(Exception):
         abort_and_go_on()
     assert time.monotonic() - began < CALL_TIMEOUT_S, "the client gets an error, not a timeout"
     successor = opened.producer(transactional_id=transactional_id)
     transaction(successor, {partition: [b"two"]})
     consumer = opened.consumer()
     consumer.assign([partition])
-    assert values(take(consumer, 2)) == [b"one", b"two"]
+    expected = [b"one", b"again", b"two"] if continues else [b"one", b"two"]
+    assert values(take(consumer, len(expected))) == expected

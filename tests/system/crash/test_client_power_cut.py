@@ -26,6 +26,7 @@ from kafka.structs import OffsetAndMetadata
 from tests.system.clients.adapters.adapter_java import Java
 from tests.system.clients.adapters.driver_process import DriverRefused
 from tests.system.crash.rounds import PoweredMachine
+from tests.system.tools.harness import ClusterWithPowerSwitch
 
 TOPIC = "t"
 
@@ -336,3 +337,39 @@ def test_aiokafka_reports_no_false_commit_after_sending_offsets(machine: Powered
     assert consumer.committed([TopicPartition(TOPIC, 0)], 30)[0].offset == 3
     consumer.close()
     assert committed(address) == [b"one", b"two"]
+
+
+def test_idle_librdkafka_producers_abort_once_after_a_cluster_has_lost_power(tmp_path: Path) -> None:
+    """librdkafka does not bump its epoch after an error of AddOffsetsToTxn, which often is its first request."""
+    with ClusterWithPowerSwitch(tmp_path) as cluster:
+        consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "g"})
+        orders = "records offsets", "offsets records", "offsets"
+        settings = {"bootstrap.servers": cluster.bootstrap, "reconnect.backoff.max.ms": 200}
+        producers = {order: Producer(settings | {"transactional.id": order}) for order in orders}
+
+        def transact(order: str, value: bytes) -> None:
+            producer = producers[order]
+            producer.begin_transaction()
+            for step in order.split():
+                if step == "records":
+                    producer.produce(TOPIC, value, partition=0)
+                else:
+                    offsets = [TopicPartition(TOPIC, 0, 1)]
+                    producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), 60)
+            producer.commit_transaction(60)
+
+        for order, producer in producers.items():
+            producer.init_transactions(60)
+            transact(order, b"before")
+        consumer.close()
+        cluster.cut_power()
+        # Another group, because librdkafka would wait for ever on its cached coordinator (librdkafka#5511).
+        consumer = Consumer({"bootstrap.servers": cluster.bootstrap, "group.id": "h"})
+        for order, producer in producers.items():
+            with pytest.raises(KafkaException) as caught:
+                transact(order, b"aborted")
+            assert caught.value.args[0].txn_requires_abort()
+            producer.abort_transaction(60)
+            transact(order, b"after")
+        consumer.close()
+        assert committed(cluster.bootstrap) == [b"before"] * 2 + [b"after"] * 2

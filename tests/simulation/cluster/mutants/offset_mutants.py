@@ -34,7 +34,7 @@ def acknowledges_offsets_at_once():
 
 
 def never_asks_for_outcomes():
-    """OffsetFetch and conflicts ignore a commit of which the shard has not been told."""
+    """OffsetFetch ignores a commit of which the shard has not been told."""
     return patch.object(*fault_point("offset-participant.settle"), lambda self, transactions, done: done(()))
 
 

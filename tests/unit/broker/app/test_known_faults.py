@@ -246,24 +246,6 @@ def test_offsets_of_an_abandoned_transaction_become_stable(v2: bool, ending: str
 
 
 @both_protocols
-def test_waiting_offset_commit_proceeds_when_the_other_transaction_times_out(v2: bool) -> None:
-    """The same case for a producer that waits to commit offsets (transactions v1) or is told to abort (v2)."""
-    world = world_with_topic()
-    left = started(world, "left", v2=v2, timeout_ms=5_000)
-    assert left.commit_offsets("g", {("t", 0): 9}) is OK
-    producer = started(world, v2=v2)
-    if v2:
-        assert producer.commit_offsets("g", {("t", 0): 4}) is ErrorCode.transaction_abortable
-        assert producer.end(False) is OK
-        world.scheduler.advance(6_000)
-    before = world.scheduler._now_ms
-    assert producer.commit_offsets("g", {("t", 0): 4}) is OK
-    assert world.scheduler._now_ms - before < 6_000
-    assert producer.end() is OK
-    assert stable_offset(world.client()) == (4, OK)
-
-
-@both_protocols
 def test_last_stable_offset_is_the_first_offset_of_the_first_open_transaction(v2: bool) -> None:
     """redpanda issue 3036: the LSO was off by one.
 

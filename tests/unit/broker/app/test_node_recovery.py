@@ -340,19 +340,6 @@ def test_group_member_gets_an_error_that_all_clients_recover_from_after_a_power_
     assert producer.end() is ErrorCode.none
 
 
-def test_two_open_transactions_cannot_hold_one_offset() -> None:
-    """Kafka accepts both and keeps the later write. sealog rejects the second with an abortable error."""
-    world = world_with_topic()
-    first, second = Producer(world.client(), "first"), Producer(world.client(), "second")
-    first.init()
-    second.init()
-    assert first.commit_offsets("g", {("t", 0): 1}) is ErrorCode.none
-    assert second.commit_offsets("g", {("t", 0): 2}) is ErrorCode.transaction_abortable
-    assert second.end(commit=False) is ErrorCode.none
-    assert first.end() is ErrorCode.none
-    assert second.commit_offsets("g", {("t", 0): 2}) is ErrorCode.none
-
-
 def test_init_producer_id_aborts_the_open_transaction() -> None:
     world = world_with_topic()
     old, new = Producer(world.client(), "p"), Producer(world.client(), "p")

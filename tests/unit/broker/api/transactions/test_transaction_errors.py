@@ -253,30 +253,6 @@ def test_a_commit_that_overtakes_its_records() -> None:
     assert following.commit(5) is OK
 
 
-@pytest.mark.parametrize("begin", ["AddPartitionsToTxn", "AddOffsetsToTxn", "Produce"])
-def test_two_open_transactions_and_one_offset(begin: str) -> None:
-    """Before TxnOffsetCommit v5, the second transaction waits for the first. From v5, it is told to abort."""
-    world, first = fresh()
-    one = Caller.of(first)
-    assert one.commit_offset(5, 3) is OK
-    second = Producer(world.client(), "second")
-    assert second.init() is OK
-    two = Caller.of(second)
-    if begin == "AddPartitionsToTxn":
-        assert two.add_partitions(3, partitions=(1,)) is OK
-    elif begin == "Produce":
-        assert two.produce(12, partition=1) is OK
-    assert two.add_offsets(3) is OK
-    assert two.commit_offset(5, 4) is ABORTABLE
-    waiting = two.send_offset(3, 4)
-    world.scheduler.advance(1_000)
-    assert waiting not in two.client.answers
-    assert one.commit(5) is OK
-    world.scheduler.run_until(lambda: waiting in two.client.answers)
-    assert two.client.answers[waiting].topics[0].partitions[0].error_code is OK
-    assert two.commit(5) is OK
-
-
 @pytest.mark.parametrize("situation", ["after the timeout", "after an administrator", "older epoch"])
 def test_requests_of_a_fenced_producer_have_no_effect(situation: str) -> None:
     caller = SITUATIONS[situation]()

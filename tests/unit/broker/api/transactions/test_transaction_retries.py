@@ -251,64 +251,6 @@ def test_sequences_of_an_aborted_transaction_used_again_for_fewer_records() -> N
     assert scene.caller.produce(9, b"late", sequence=1) is ErrorCode.out_of_order_sequence_number
 
 
-@pytest.mark.parametrize("version", [0, 3, 4])
-def test_waiting_offset_commit_does_not_outlive_its_transaction(version: int) -> None:
-    """Before TxnOffsetCommit v5, the request waits while another transaction holds the partition's offset.
-
-    A client that gives up, aborts and starts again in the same epoch must not find those offsets in its next
-    transaction.
-    """
-    scene = Scene(v2=False, between="nothing")
-    world = scene.world
-    other = Producer(world.client(), "other")
-    assert other.init() is OK
-    assert other.commit_offsets("g", {("t", 0): 50}) is OK
-    assert scene.caller.add_offsets(3) is OK
-    waiting = scene.caller.send_offset(version, 7)
-    world.scheduler.advance(1_000)
-    given_up = scene.producer.client
-    assert waiting not in given_up.answers
-    scene.lose()
-    assert scene.caller.abort(3) is OK
-    assert scene.caller.add_offsets(3) is OK
-    assert scene.caller.add_partitions(3) is OK
-    assert other.end(False) is OK
-    world.scheduler.run_until(lambda: waiting in given_up.answers)
-    code = given_up.answers[waiting].topics[0].partitions[0].error_code
-    assert code is (ErrorCode.transaction_abortable if version == 4 else ErrorCode.invalid_txn_state)
-    assert scene.caller.commit(3) is OK
-    assert scene.committed_offset() == (-1, OK)
-
-
-@pytest.mark.parametrize("ended_by", ["timeout", "abort", "init"])
-def test_offset_commit_waits_no_longer_than_its_own_transaction(ended_by: str) -> None:
-    """Responses are sent in order, so later requests on the connection would also wait for the other transaction."""
-    world = SimNode()
-    create_topic(world.client(), "t", 2)
-    other = Producer(world.client(), "other", timeout_ms=600_000)
-    assert other.init() is OK
-    assert other.commit_offsets("g", {("t", 0): 50}) is OK
-    producer = Producer(world.client(), "p", v2=False, timeout_ms=5_000)
-    assert producer.init() is OK
-    caller = Caller.of(producer)
-    assert caller.add_offsets(3) is OK
-    waiting = caller.send_offset(3, 7)
-    world.scheduler.advance(1_000)
-    assert waiting not in caller.client.answers
-    if ended_by == "timeout":
-        world.scheduler.advance(5_000)
-    elif ended_by == "abort":
-        assert caller.abort(3) is OK
-    else:
-        assert Producer(world.client(), "p").init() is OK
-    world.scheduler.advance(100)
-    code = caller.client.answers[waiting].topics[0].partitions[0].error_code
-    expected = ErrorCode.invalid_txn_state if ended_by == "abort" else ErrorCode.invalid_producer_epoch
-    assert code is expected
-    assert other.end() is OK
-    assert not any(once for waits in world.offsets_of("g").pending._waiting.values() for once in waits)
-
-
 @pytest.mark.parametrize("stop", ["kill", "cut_power"])
 @pytest.mark.parametrize("v2", [False, True], ids=["v1", "v2"])
 def test_commit_that_met_a_failed_flush_succeeds_after_a_crash_only_with_its_records(

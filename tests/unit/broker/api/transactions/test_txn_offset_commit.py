@@ -227,25 +227,24 @@ def test_member_of_an_old_generation_cannot_commit(version: int) -> None:
     assert committed(world.client(), "g") == {("t", 0): 5}
 
 
-@pytest.mark.parametrize("version", [3, 4])
-def test_waiting_commit_is_rejected_if_its_generation_ends(version: int) -> None:
-    """The commit waits for another transaction that holds the offset, and the group rebalances meanwhile."""
+@pytest.mark.parametrize("v2", [False, True])
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("order", [(1, 2), (2, 1)])
+@pytest.mark.parametrize("commits", [(1, 2), (1,), (2,)])
+def test_the_later_offset_of_two_open_transactions_wins(
+    commits: tuple, order: tuple, restarts: bool, v2: bool
+) -> None:
+    """As in Kafka, a crashed producer's transaction does not block the next owner of the partition."""
     world = SimNode()
     create_topic(world.client(), "t", 2)
-    other = Producer(world.client(), "other")
-    assert other.init() is OK
-    assert other.commit_offsets("g", {("t", 0): 50}) is OK
-    sleeper = Member(world.client(), "g", "t", session_timeout_ms=6_000).settle()
-    producer = Producer(world.client(), "sleeper", v2=False)
-    assert producer.init() is OK
-    caller = Caller.of(producer)
-    assert caller.add_offsets(3) is OK
-    waiting = caller.send_offset(version, 7, member=sleeper.member_id, generation=sleeper.generation_id)
-    world.scheduler.advance(7_000)
-    Member(world.client(), "g", "t").settle()
-    assert waiting not in caller.client.answers
-    assert other.end() is OK
-    world.scheduler.run_until(lambda: waiting in caller.client.answers)
-    assert caller.client.answers[waiting].topics[0].partitions[0].error_code is UNKNOWN
-    assert caller.commit(3) is OK
-    assert committed(world.client(), "g") == {("t", 0): 50}
+    producers = {offset: Producer(world.client(), f"p{offset}", v2=v2) for offset in (1, 2)}
+    for offset, producer in producers.items():
+        assert producer.init() is OK
+        assert producer.commit_offsets("g", {("t", 0): offset}) is OK
+    for offset in order:
+        if restarts:
+            world.scheduler.advance(1_000)
+            world.kill()
+        producers[offset].client = world.client()
+        assert producers[offset].end(offset in commits) is OK
+    assert committed(world.client(), "g") == {("t", 0): max(commits)}
