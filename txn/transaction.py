@@ -143,6 +143,18 @@ class Transaction(Struct, eq=False):
         )
 
     @property
+    def must_wait(self) -> str | None:
+        """Why only its votes can decide this transaction (T3), or None.
+
+        A coordinator has told nobody that its own undecided commit succeeded, so it may abort any other.
+        """
+        if self.state is PREPARING and self.durable:
+            return "it is durable, so its producer may have no other copy of the records"
+        if self.state is PREPARING and self.is_inherited:
+            return "an earlier coordinator may have reported it as committed"
+        return None
+
+    @property
     def producer_id(self) -> int:
         return self.key[0]
 

@@ -113,8 +113,9 @@ async def _why_stuck(client: Client, topic: str, partition: int | None) -> Diagn
     metadata.partitions(topic)
     wanted = sorted(metadata.leaders) if partition is None else [metadata.require(topic, partition)]
     stable = await list_offsets(client, metadata, wanted, read_committed=True)
-    ends = await list_offsets(client, metadata, stable)
-    suspects = [at[1] for at in wanted if at in ends and stable[at] < ends[at]]
+    ends = await list_offsets(client, metadata, wanted)
+    # A leader reports no last stable offset while a transaction is in doubt.
+    suspects = [at[1] for at in wanted if at in ends and stable.get(at, -1) < ends[at]]
     explained = suspects[:MAX_EXPLAINED_PARTITIONS]
     states = await asyncio.gather(
         *(partition_state(client, metadata.leader(topic, index), topic, index) for index in explained)
@@ -152,6 +153,13 @@ def _blocked(index: int, state: PartitionState, known: Transactions) -> BlockedP
     )
 
 
+def awaited(one: OpenTransaction) -> str:
+    """Name the partitions and consumer groups whose votes a commit waits for."""
+    names = [f"partition {topic}-{index}" for topic, index in one.awaited_partitions]
+    names += [f"the coordinator of group {group}" for group in one.awaited_groups]
+    return ", ".join(names) or "a flush, or a participant that you may not see"
+
+
 async def abort_transaction(
     client: Client, transactional_id: str, sequence: int | None = None
 ) -> OpenTransaction:
@@ -177,6 +185,9 @@ async def abort_transaction(
     if found is None:
         which = "no open transaction" if sequence is None else "finished that transaction already"
         raise KafkaError(ErrorCode.invalid_txn_state, f"transactional id {transactional_id!r} has {which}")
+    if found.must_wait:
+        message = f"the commit of {transactional_id!r} cannot be aborted, because {found.must_wait}"
+        raise KafkaError(ErrorCode.invalid_txn_state, f"{message}. It waits for {awaited(found)}")
     if (member := found.member_of) is not None:
         request = multi_producer.Abort(sink=member.sink, batch=member.batch, attempt=member.attempt)
         if not (await client.ask_sink(request)).repeated:
@@ -225,6 +236,9 @@ async def _abort_at_a_partition(client: Client, found: OpenTransaction) -> bool:
 
 async def _abort_at_the_coordinator(client: Client, found: OpenTransaction) -> None:
     name = found.transactional_id
+    if found.state == "preparing":
+        message = f"the commit of {name!r} holds back no reachable partition, and its timeout will abort it"
+        raise KafkaError(ErrorCode.invalid_txn_state, f"{message}. It waits for {awaited(found)}")
     coordinator = await client.retrying(partial(client.coordinator, name, transactional=True))
     still_open = await list_transactions(client, DescribeTransactions(transactional_id=name))
     if any(one.sequence == found.sequence for one in still_open.open):

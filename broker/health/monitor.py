@@ -259,7 +259,7 @@ class Monitor:
         return inspection.Transactions(
             now_ms=self._scheduler.now_ms(),
             open_count=len(undecided),
-            open=tuple(_describe_open(one, stuck_before_ms) for one in oldest),
+            open=tuple(_describe_open(self.probe, one, stuck_before_ms) for one in oldest),
             finished=tuple(
                 inspection.FinishedTransaction(
                     transactional_id=transactional_id,
@@ -295,8 +295,11 @@ def _describe_replacement(dead: int, nodes: Sequence[Node], ranges: Sequence[Ran
     return f"its replicas are being rebuilt on other nodes ({len(held)} left)"
 
 
-def _describe_open(transaction: Transaction, stuck_before_ms: int) -> inspection.OpenTransaction:
+def _describe_open(
+    probe: Probe, transaction: Transaction, stuck_before_ms: int
+) -> inspection.OpenTransaction:
     member = transaction.membership
+    partitions, groups = probe.awaited_votes(transaction)
     return inspection.OpenTransaction(
         transactional_id=transaction.transactional_id,
         producer_id=transaction.producer_id,
@@ -305,7 +308,12 @@ def _describe_open(transaction: Transaction, stuck_before_ms: int) -> inspection
         state=transaction.state.value.lower(),
         started_ms=transaction.created_ms,
         is_stuck=transaction.created_ms < stuck_before_ms,
-        deadline_ms=transaction.deadline_ms if transaction.deadline_ms < NEVER_MS else None,
+        deadline_ms=transaction.deadline_ms
+        if transaction.deadline_ms < NEVER_MS and not transaction.must_wait
+        else None,
+        awaited_partitions=tuple(sorted(partitions)),
+        awaited_groups=tuple(sorted(groups)),
+        must_wait=transaction.must_wait,
         partitions=tuple(sorted(transaction.partitions)),
         groups=tuple(sorted(transaction.groups)),
         member_of=inspection.Sink(**member._asdict()) if member is not None else None,

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from typing import Protocol
+from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -85,6 +86,24 @@ class Probe:
         """The undecided transactions that this node coordinates."""
         for coordinator in self._member.shards.coordinators():
             yield from (one for one in coordinator.table if one.state not in (State.COMMITTED, State.ABORTED))
+
+    def awaited_votes(self, transaction: Transaction) -> tuple[list[tuple[str, int]], list[str]]:
+        """The partitions and the consumer groups whose votes one of `open_transactions` waits for."""
+        shards, topics = self._member.shards, self._member.topics
+        missing = [
+            scope for one in shards.coordinators() for scope in one.protocol.missing_votes(transaction)
+        ]
+        partitions = [
+            (topic.name, index)
+            for scope in missing
+            if scope.id > 0 and (topic := topics.get_by_id(UUID(bytes=scope.topic_id))) is not None
+            for index in range(scope.first, scope.last + 1)
+            if (topic.name, index) in transaction.partitions
+        ]
+        ids = {scope.id for scope in missing}
+        return partitions, [
+            one for one in transaction.groups if keys.shard_participant(shards.number_of(one)) in ids
+        ]
 
     def uncollected_records(self) -> tuple[int, int]:
         """How many transaction records and pending offsets this node's coordinator shards still store."""

@@ -21,7 +21,16 @@ from txn.keys import TxnKey
 from txn.messages import Join, Query, Resolved, SendToParticipant, ToCoordinator, Vote
 from txn.multi_producer.transactions import MultiProducerTransactions
 from txn.records import Change, LastEnd, Loaded, StoreBatch
-from txn.transaction import ABORTED, OPEN, AbortCause, IdentityReply, Reply, TransactionalId
+from txn.transaction import (
+    ABORTED,
+    COMMITTED,
+    OPEN,
+    PREPARED,
+    AbortCause,
+    IdentityReply,
+    Reply,
+    TransactionalId,
+)
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -127,24 +136,20 @@ class Coordinator:
         Errors: INVALID_TXN_STATE if the transaction has ended, or if only its votes can decide it (T3).
         """
         transaction = self.table.by_key.get(key)
-        if transaction is None or (held := transaction.holder) is None:
+        held = transaction.holder if transaction is not None else None
+        if transaction is None or held is None or transaction.state in (PREPARED, COMMITTED):
             reply(KafkaError(ErrorCode.invalid_txn_state, f"the transaction of producer {key[0]} has ended"))
         elif transaction.state is OPEN and held.busy:
             held.waiting.append(partial(self.abort_by_administrator, key, reply))
-        elif transaction.state is ABORTED or self.protocol.may_force_abort(transaction):
+        elif transaction.must_wait:
+            message = f"the commit of {held.name!r} must wait for the votes, because {transaction.must_wait}"
+            reply(KafkaError(ErrorCode.invalid_txn_state, message))
+        else:
             if transaction.state is not ABORTED:
                 self.protocol.force_abort(transaction, AbortCause.ADMIN)
             self.table.set_deadline(transaction, min(transaction.deadline_ms, self.scheduler.now_ms()))
             self.journal.add(transaction.header())
             held.waiting.append(partial(reply, None))
-        else:
-            why = (
-                "it is durable" if transaction.durable else "an earlier coordinator may have reported success"
-            )
-            message = (
-                f"the commit of {held.name!r} must wait for the votes of its participants, because {why}"
-            )
-            reply(KafkaError(ErrorCode.invalid_txn_state, message))
 
     # Maintenance.
 

@@ -244,19 +244,8 @@ class CommitProtocol:
         else:
             self._journal.when_durable(transaction.lsn, resolve)
 
-    @staticmethod
-    def may_force_abort(transaction: Transaction) -> bool:
-        """Return whether the coordinator may abort a transaction without its producer's consent (T3).
-
-        It has told nobody that its own undecided commit succeeded, but an earlier coordinator may have. The producer of
-        a durable transaction, such as Flink, may have no other copy of the records.
-        """
-        if transaction.state is PREPARING:
-            return not (transaction.is_inherited or transaction.durable)
-        return transaction.state is OPEN
-
     def force_abort(self, transaction: Transaction, cause: AbortCause) -> None:
-        """Abort an id's open transaction and fence its producer (T9). `may_force_abort` must allow that."""
+        """Abort an id's open transaction and fence its producer (T9). It must not have `must_wait`."""
         held = transaction.holder
         assert held is not None
         if transaction.state is PREPARING:
@@ -323,7 +312,7 @@ class CommitProtocol:
         self._is_ticking = False
         now_ms = self._scheduler.now_ms()
         for one in self._votes.retry():
-            if one.deadline_ms <= now_ms and one.unanswered and self.may_force_abort(one):
+            if one.deadline_ms <= now_ms and one.state is PREPARING and one.unanswered and not one.must_wait:
                 self.force_abort(one, AbortCause.TIMEOUT)
         for one in self._aborts.retry():
             if one.deadline_ms <= now_ms and one in self._unanswered_aborts:

@@ -106,7 +106,7 @@ class Sink(Struct, frozen=True, kw_only=True):
 
 
 class OpenTransaction(Struct, frozen=True, kw_only=True):
-    """A transaction without an outcome. `deadline_ms` is None for two-phase commit (KIP-939), which never times out."""
+    """A transaction without an outcome. `deadline_ms` is None for two-phase commit (KIP-939), and with `must_wait`."""
 
     transactional_id: str
     producer_id: int
@@ -119,6 +119,11 @@ class OpenTransaction(Struct, frozen=True, kw_only=True):
     partitions: tuple[tuple[str, int], ...]
     groups: tuple[str, ...]
     member_of: Sink | None = None
+    awaited_partitions: tuple[tuple[str, int], ...] = ()
+    awaited_groups: tuple[str, ...] = ()
+    """Those of `partitions` and `groups` whose votes its commit waits for."""
+    must_wait: str | None = None
+    """Why only those votes can end it, and neither its timeout nor an administrator; None if these can."""
     is_stuck: bool = False
     """It has been open for longer than its coordinator's `transaction_stuck_ms`."""
 

@@ -91,6 +91,8 @@ def shown_transactions(found: Transactions, visibility: Visibility) -> Transacti
             one,
             partitions=tuple(at for at in one.partitions if visibility.topic(at[0])),
             groups=tuple(filter(visibility.group, one.groups)),
+            awaited_partitions=tuple(at for at in one.awaited_partitions if visibility.topic(at[0])),
+            awaited_groups=tuple(filter(visibility.group, one.awaited_groups)),
             member_of=sink,
         )
 

@@ -35,6 +35,15 @@ def _times_out(one: OpenTransaction, now_ms: int) -> str:
     return "never" if one.deadline_ms is None else f"in {duration(one.deadline_ms - now_ms)}"
 
 
+def _print_wait(one: OpenTransaction) -> None:
+    if one.state == "preparing":
+        click.echo(
+            "\n" + printable(f"The commit of {one.transactional_id} waits for {transactions.awaited(one)}.")
+        )
+    if one.must_wait:
+        click.echo(f"It cannot be aborted, because {one.must_wait}. Run: sealog cluster status")
+
+
 def _print_open(found: Iterable[OpenTransaction], now_ms: int) -> None:
     print_table(
         ("transactional-id", "state", "producer", "epoch", "age", "times-out", "partitions", "topics"),
@@ -88,6 +97,7 @@ async def describe(client: Client, transactional_id: str, as_json: bool) -> None
         )
         if one.groups:
             click.echo(printable(f"Commits offsets of: {', '.join(one.groups)}"))
+        _print_wait(one)
         if one.member_of is not None:
             click.echo(printable(f"Member of batch {one.member_of.batch} of sink {one.member_of.sink}"))
     click.echo()
@@ -170,7 +180,9 @@ async def why(client: Client, topic: str, partition: int | None, as_json: bool) 
         click.echo(f"... and {found.blocked_count - len(found.blocked)} more partitions")
     if found.blocked and not suspects:
         click.echo("\nNone of these is stuck: each is younger than transaction_stuck_ms.")
-    for name in sorted({one.transactional_id for one in suspects if one is not None}):
+    for one in dict.fromkeys(one.transaction for one in found.blocked if one.transaction is not None):
+        _print_wait(one)
+    for name in sorted({one.transactional_id for one in suspects if one is not None and not one.must_wait}):
         click.echo("\n" + printable(f"If its producer is gone, run: sealog txn abort {shlex.quote(name)}"))
     if found.unavailable:
         click.echo(f"\nNo leader answers for partition {found.unavailable}. Run: sealog cluster status")

@@ -16,7 +16,7 @@ const CAUSES = {
   recovery: "A restart or failover interrupted it",
 };
 
-const timeout = (one, now) => (one.deadline_ms == null ? "never (two-phase commit)" : `in ${duration(one.deadline_ms - now)}`);
+const timeout = (one, now) => (one.deadline_ms == null ? `never (${one.must_wait ? "waits for votes" : "two-phase commit"})` : `in ${duration(one.deadline_ms - now)}`);
 const topicsOf = (one) => [...Map.groupBy(one.partitions, ([topic]) => topic)];
 
 function abortButton(view, one, label) {
@@ -43,6 +43,13 @@ function blocker(blocked, now, view) {
   const shown = blocked.slice(0, 6).map((at) => `partition ${at.partition} at offset ${count(at.last_stable_offset)}`);
   const where = `Consumers wait in ${shown.join(", ")}${blocked.length > 6 ? ` and ${blocked.length - 6} more` : ""}.`;
   if (!one) return notice("neutral", `A transaction of producer ${producer} is being decided, or you may not see it. ${where}`);
+  const awaited = [...one.awaited_partitions.map(([topic, index]) => `partition ${topic}-${index}`),
+    ...one.awaited_groups.map((group) => `the coordinator of group ${group}`)].join(", ");
+  if (one.must_wait && awaited) {
+    return notice(one.is_stuck ? "warning" : "neutral",
+      `The commit of ${one.transactional_id} waits for ${awaited}. It cannot be aborted, because ${one.must_wait}. ${where}`,
+      h("a", { class: "button", href: "#/" }, "Check the nodes"));
+  }
   if (!one.is_stuck) {
     return notice("neutral", `${one.transactional_id} has had a transaction open for ${duration(now - one.started_ms)}, which does not count ` +
       `as stuck. It times out ${timeout(one, now)}. ${where}`);
@@ -51,7 +58,7 @@ function blocker(blocked, now, view) {
     h("p", {}, h("strong", {}, `${one.transactional_id} holds back ${plural(held, "record")}. `),
       `Its transaction (producer ${one.producer_id}, epoch ${one.producer_epoch}) has been open for ${duration(now - one.started_ms)} `,
       `and times out ${timeout(one, now)}.`),
-    h("p", { class: "muted" }, where,
+    h("p", { class: "muted" }, where, awaited && ` Its commit waits for ${awaited}.`,
       one.member_of && ` It is part of batch ${one.member_of.batch} of sink ${one.member_of.sink}.`,
       blocked.some((at) => at.transactions_behind) && " More transactions are open behind it."),
   ], abortButton(view, one, "Abort transaction"));

@@ -13,11 +13,9 @@ from tests.simulation.cluster.mutants import offset_mutants, reshape_mutants, tw
 from tests.simulation.detection import Mutant
 from tests.support.fault_points import fault_point
 from txn.core import commit_protocol
-from txn.core.commit_protocol import CommitProtocol
 from txn.multi_producer.state import MultiProducerTransaction
-from txn.records import State
 from txn.store import Delete
-from txn.transaction import TransactionalId
+from txn.transaction import Transaction, TransactionalId
 
 
 def votes_when_replicated():
@@ -132,9 +130,7 @@ def keeps_the_decision_if_the_journal_is_stalled():
 
 
 def forces_the_abort_of_any_commit():
-    return patch.object(
-        CommitProtocol, "may_force_abort", lambda self, one: one.state in (State.OPEN, State.PREPARING)
-    )
+    return patch.object(Transaction, "must_wait", None)
 
 
 def keeps_the_epoch_when_it_stops_waiting():
