@@ -25,8 +25,6 @@ BACKUP = "/backup"
 TOPICS = "/topic/"
 RANGES = "/range/"
 GROUP_NUMBERS = "/group-numbers"
-MERGES = "/merge/"
-REASSIGNMENTS = "/reassignment/"
 LOG_STARTS = "/log-start/"
 TIERED = "/tiered/"
 GROUPS = "/group/"
@@ -116,16 +114,6 @@ SEGMENTS_PER_RANGE = 1 << 32
 
 def parse_range(path: str) -> int:
     return int(path[len(RANGES) :])
-
-
-def reassignment(topic: str) -> str:
-    """Return the key of a topic's pending partition reassignments."""
-    return REASSIGNMENTS + topic
-
-
-def merge(topic: str) -> str:
-    """Return the key of a topic's pending merge, whose ranges must first move to the same nodes."""
-    return MERGES + topic
 
 
 def tiered(topic_id: bytes) -> str:

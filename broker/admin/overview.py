@@ -11,7 +11,7 @@ from msgspec import Struct
 from broker.admin.survey import survey
 from broker.health.monitor import CHECK_INTERVAL_MS, is_leaderless
 from broker.monitoring.problems import Kind, worst_first
-from wire.admin.cluster import Node, Range
+from wire.admin.cluster import LayoutChange, Node, Range
 from wire.admin.inspection import DescribeNode, NodeStatus, Problem, Throughput
 from wire.apis import ApiKey
 from wire.client.routing import Client
@@ -53,6 +53,7 @@ class Overview(Struct, frozen=True, kw_only=True):
     nodes: list[NodeOverview]
     ranges: list[Range]
     throughput: list[Throughput]
+    changes: tuple[LayoutChange, ...] = ()
 
 
 async def describe_cluster(client: Client) -> Overview:
@@ -96,6 +97,7 @@ def merge(reports: Mapping[int, NodeStatus]) -> Overview:
         problems=problems,
         nodes=[_node(node, reports.get(node.id), leads[node.id], holds[node.id]) for node in best.nodes],
         ranges=ranges,
+        changes=best.changes,
         throughput=_merge_throughput(reports.values()),
     )
 

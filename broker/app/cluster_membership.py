@@ -104,7 +104,7 @@ class ClusterMembership:
             list(peers),
             disk,
             env.new_directory_id,
-            has_nothing=lambda: not node.metadata.replicated.applied_lsn,
+            awaits_admission=self._awaits_admission,
             on_wiped=node.on_lost_state,
             fatal=env.fatal,
         )
@@ -145,6 +145,13 @@ class ClusterMembership:
         elif self._configured_peers and self.join.is_done and self._seems_alone():
             await self._listen_before_leading()
         await self.join.accepted
+
+    def _awaits_admission(self) -> bool:
+        """A learner applies older entries before the one that adds it is committed, and a failover can lose that."""
+        if not self._node.metadata.replicated.applied_lsn:
+            return True
+        raft = self.group.raft if self.group is not None else None
+        return raft is not None and self.node_id not in raft.memberships.committed(raft.commit)
 
     async def _listen_before_founding(self) -> None:
         log.info("node %d founds a cluster unless one claims it within %d ms", self.node_id, LISTEN_MS)
@@ -341,6 +348,7 @@ class ClusterMembership:
         node, broker = self._node, self._node.broker
         if not broker.port or self.join.is_joining:
             return None
+        disk_room = self.directory.disk_room[self.node_id] = node.replica_manager.disk_guard.room()
         return NodeHeartbeat(
             broker.host,
             broker.port,
@@ -351,6 +359,7 @@ class ClusterMembership:
             node.replica_manager.disk_guard.is_full,
             generations=self.generations.report(),
             leaders_digest=self._leaders_digest,
+            disk_room=disk_room,
             deletion_lsn=node.topics.deletion_lsn,
             awaits_metadata=node.rebuilds.awaits_metadata,
             max_replicas=node.replica_manager.max_replicas,

@@ -128,7 +128,7 @@ class ClusterNode:
         self.cleanup = self._maintenance.cleanup
         self.tiering = self._maintenance.tiering
         self.rebuilds: RebuildDriver = self._maintenance.rebuilds
-        self.reassigner = self._maintenance.reassigner
+        self.range_membership = self._maintenance.range_membership
 
         # What serves clients.
         self._probe = Probe(self, scheduler)
@@ -167,7 +167,7 @@ class ClusterNode:
     def announce(self) -> None:
         """Record the client address, if `advertised` was set after `start`."""
         if self.node.controller is not None:
-            self.node.controller.register_nodes()
+            self.node.controller.nodes.wake()
 
     # Joining.
 
@@ -200,7 +200,7 @@ class ClusterNode:
         self.access.watch(view)
         # First, so that a partition knows of its remote log before its local log start offset moves.
         self.tiering.catalog.watch(view)
-        RecordWatch(self.topics, self.replica_manager, self.reassigner, self).watch(view)
+        RecordWatch(self.topics, self.replica_manager, self.range_membership, self).watch(view)
         self.log_starts.watch(view)
         self.membership.watch(view)
 
@@ -226,6 +226,7 @@ class ClusterNode:
     def on_tick(self) -> None:
         # No event reports a node's silence, or that the metadata store takes writes again after a failed transfer.
         self.changes.wake()
+        self.leaderships.on_tick()
         # Deferred, so that the watches first deliver all records up to this index.
         self._env.scheduler.call_soon(
             self.replica_manager.on_metadata_applied, self.metadata.replicated.applied_lsn
@@ -253,7 +254,7 @@ class ClusterNode:
         self.log_starts.opened(group)
         self.shards.opened(group)
         self.cleanup.changed(group)
-        self.reassigner.touch(group)
+        self.range_membership.touch(group)
 
     def on_gone(self, group: int) -> None:
         self.topics.replica_changed(group)
@@ -278,7 +279,7 @@ class ClusterNode:
         self.shards.leader_changed(group)
         self.transactions.participants.leader_changed(group)
         self.topics.wake(group)
-        self.reassigner.touch(group)
+        self.range_membership.touch(group)
         self.leaderships.changed([group])
         self.changes.wake()
 

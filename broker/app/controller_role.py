@@ -12,7 +12,6 @@ from broker.app.request_router import RequestRouter
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
 from broker.controller.link import ControllerLink
-from broker.controller.member_changes import MemberChanges
 from broker.replicas.changes import NodeChanges
 from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.raft.term_tasks import TermTasks
@@ -39,8 +38,6 @@ class ControllingNode(Protocol):
     topics: RangeTopics
     view: RangesView
     tiering: Tiering
-
-    def transfer_leadership(self, target: int) -> None: ...
 
 
 class ControllerRole:
@@ -73,9 +70,7 @@ class ControllerRole:
                 node.view,
                 tiering=node.tiering,
                 charges=self._charges,
-                members=node.membership.voters,
-                awaiting_metadata=node.membership.directory.awaiting_metadata,
-                peer_address=node.membership.peer_address,
+                peers=node.membership,
                 new_uuid=self._env.new_uuid,
                 rpc=node.rpc,
             )
@@ -87,16 +82,6 @@ class ControllerRole:
         node.controller.local = controller
         self._router.serve_as(controller, node.metadata.begin_confirmation)
         node.changes.wake()
-        if node.view.has_peers:
-            MemberChanges(
-                node.rpc,
-                node.metadata.group,
-                node.membership,
-                controller.registry,
-                tasks,
-                store,
-                node.transfer_leadership,
-            )
         log.info("node %d is the controller, in epoch %d", self._env.node_id, term)
 
     def end(self) -> None:

@@ -17,7 +17,7 @@ from broker.replicas.leaderships import Leaderships
 from broker.replicas.loads import LoadReports
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
-from broker.replicas.reassignment import ReplicaReassigner
+from broker.replicas.range_membership import RangeMembership
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.retention.tiering import ClusterEngine
@@ -102,7 +102,9 @@ class Maintenance:
             self._tasks.spawn(scrubber.run())
 
         SealHandler(scheduler, replicas, rpc, self._tasks)
-        self.reassigner = ReplicaReassigner(rpc, scheduler, replicas, node.view, node.leaderships)
+        self.range_membership = RangeMembership(
+            rpc, scheduler, replicas, node.view, node.leaderships, node.metadata_barrier
+        )
         self._load_reports = LoadReports(
             rpc,
             scheduler,
@@ -128,5 +130,5 @@ class Maintenance:
         self.cleanup.close()
         self._load_reports.close()
         self.log_starts.close()
-        self.reassigner.close()
+        self.range_membership.close()
         self._tasks.close()

@@ -12,11 +12,12 @@ from wire.admin.cluster import Range
 
 LEADER, FOLLOWER, OUT_OF_SYNC, LEARNER, NO_REPLICA = "●", "○", "◐", "◌", " "
 MAX_RANGES = 30
+MAX_CHANGES = 15
 MAX_PROBLEMS_PER_KIND = 5
 
 
 def draw(cluster: Overview, *, every_range: bool = False) -> list[str]:
-    """Return a headline, a table of nodes, a table of ranges by node, and the problems."""
+    """Return a headline, a table of nodes, a table of ranges by node, the unfinished changes and the problems."""
     controller = (
         f"the controller is node {cluster.controller}" if cluster.controller >= 0 else "no controller"
     )
@@ -24,7 +25,14 @@ def draw(cluster: Overview, *, every_range: bool = False) -> list[str]:
         f"cluster {cluster.cluster_id or '(not formed yet)'} is {cluster.health}: "
         f"{counted(len(cluster.nodes), 'node')}, {counted(len(cluster.ranges), 'range')}, {controller}"
     )
-    return [headline, "", *_nodes(cluster), *_ranges(cluster, every_range), *_problems(cluster)]
+    return [
+        headline,
+        "",
+        *_nodes(cluster),
+        *_ranges(cluster, every_range),
+        *_changes(cluster, every_range),
+        *_problems(cluster),
+    ]
 
 
 def _nodes(cluster: Overview) -> list[str]:
@@ -89,6 +97,14 @@ def _notes(one: Range) -> str:
     if one.leader < 0:
         return "no leader"
     return ", ".join(f"node {node} is {lag:,} behind" for node, lag in sorted(one.lag.items()) if lag)
+
+
+def _changes(cluster: Overview, every_range: bool) -> list[str]:
+    if not cluster.changes:
+        return []
+    shown = cluster.changes if every_range else cluster.changes[:MAX_CHANGES]
+    rows = [("changing", "goal", "status"), *((one.subject, one.goal, one.status) for one in shown)]
+    return ["", *_table(rows, right=()), *(["... and more (--all)"] if shown != cluster.changes else [])]
 
 
 def _problems(cluster: Overview) -> list[str]:

@@ -67,7 +67,7 @@ def serve(**options: Any) -> None:
 
     from broker.app.serve import serve as run
     from broker.metadata.data_directory import ForeignDataDirectory
-    from broker.metadata.fatal import Fatal
+    from broker.metadata.fatal import Fatal, Removed
     from broker.monitoring.logs import configure_logging
     from storage.io.disk_guard import NO_SPACE
     from storage.io.real_disk import LockHeld
@@ -80,6 +80,8 @@ def serve(**options: Any) -> None:
     warn_of_misspelled_variables()
     try:
         run(config)
+    except Removed as removal:
+        click.echo(f"{config.data}: {removal}", err=True)
     except ConfigError as error:
         raise click.ClickException(str(error)) from error
     except LockHeld as error:

@@ -11,12 +11,12 @@ Only busy topics and topics with more ranges than nodes are examined, so idle to
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from broker.controller.split_merge import SplitMergeController
+from broker.controller.layout_requests import LayoutRequests
 from broker.metadata.layout_policy import Arranged, Decision, RangeLoad, decide
 from broker.metadata.records import RangeRecord
 from broker.replicas import loads
@@ -39,7 +39,7 @@ def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
     for one in ranges:
         if one.becomes:
             return f"{one.topic} {one.first}-{one.last} is being changed"
-        if one.target or len(one.replicas) > one.factor:
+        if one.desired or one.target or len(one.replicas) > one.factor:
             return f"replicas of {one.topic} {one.first}-{one.last} move"
         if len(one.replicas) < one.factor:
             return f"{one.topic} {one.first}-{one.last} has {len(one.replicas)} of {one.factor} replicas"
@@ -47,24 +47,23 @@ def held_back(ranges: Iterable[RangeRecord], away: Collection[int]) -> str:
 
 
 class RangeBalancer:
-    """Evaluates the split and merge policy periodically, for one controller term. `nodes` counts the nodes."""
+    """Evaluates the split and merge policy periodically, for one controller term."""
 
     def __init__(
         self,
         topics: RangeTopics,
-        layouts: SplitMergeController,
+        layouts: LayoutRequests,
         scheduler: Scheduler,
         view: RangesView,
-        nodes: Callable[[], int],
+        reported: loads.Loads,
     ) -> None:
         self._topics = topics
         self._layouts = layouts
         self._scheduler = scheduler
         self._view = view
-        self._nodes = nodes
         self._automatic = topics.config.layout_automatic
         """Apply the decisions instead of logging them."""
-        self.loads = loads.Loads(scheduler.now_ms, scheduler.monotonic_ms)
+        self.loads = reported
         self._is_changing = False
         self._not_before_ms: dict[str, int] = {}
         """For each topic whose last change failed, the monotonic time before which it is left alone."""
@@ -81,19 +80,11 @@ class RangeBalancer:
         ]
 
     def _held_back(self) -> str:
-        topic = self._layouts.merge_under_way()
-        if topic:
-            return f"ranges of {topic} are being moved for a merge"
         return held_back(self._topics.ranges.values(), self._view.down_nodes())
 
     # fault point: balancer.can-start-change
     def _can_start_change(self) -> bool:
         return not self._is_changing and not self._held_back()
-
-    def size_of(self, group: int) -> int | None:
-        """Return the approximate size of a range's log in bytes, or None if its leader has not reported it."""
-        told = self.loads.of(group, self._view.of_group(group).leader)
-        return told[0].log_bytes if told is not None else None
 
     # fault point: balancer.evaluate-topic
     def _decisions(self, topic: ReplicatedTopic) -> list[Decision]:
@@ -102,7 +93,9 @@ class RangeBalancer:
             return [Decision("none", first, last, UNKNOWN) for first, last in topic.spans]
         # A merge would undo an explicit replica assignment.
         assigned = any(self._topics.ranges[group].assigned for group, _ in topic.groups)
-        policy = replace(loads.POLICY, min_ranges=len(carried) if assigned else self._nodes())
+        policy = replace(
+            loads.POLICY, min_ranges=len(carried) if assigned else len(self._view.members.voters())
+        )
         return decide(carried, policy, self._scheduler.now_ms())
 
     def _range_load(self, topic: ReplicatedTopic) -> list[RangeLoad] | None:
@@ -140,7 +133,7 @@ class RangeBalancer:
 
     def _candidates(self) -> dict[str, ReplicatedTopic]:
         busy = {self._topics.ranges[group].topic for group in self.loads.busy if group in self._topics.ranges}
-        names = sorted(busy | self._topics.with_more_ranges_than(self._nodes()))
+        names = sorted(busy | self._topics.with_more_ranges_than(len(self._view.members.voters())))
         return {name: topic for name in names if (topic := self._topics.get(name)) is not None}
 
     def _log_advice(self, topic: ReplicatedTopic, changes: list[Decision]) -> None:

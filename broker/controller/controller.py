@@ -7,27 +7,25 @@ It manages topics, settings, placement and producer ids. Its work runs on a sche
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
+from itertools import chain, islice
+from typing import Final
 from uuid import UUID
 
 from broker.backup.service import Backups
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
-from broker.config.listeners import join_address
 from broker.controller.balancing import RangeBalancer
-from broker.controller.dead_nodes import DeadNodeDetector
-from broker.controller.merging import Merging
-from broker.controller.range_placement import RangePlacement
-from broker.controller.reassigner import Reassigner
+from broker.controller.layout_requests import LayoutRequests
+from broker.controller.nodes import NodeController, Peers
+from broker.controller.placement_driver import PlacementDriver
+from broker.controller.reconciler import Reconciler
 from broker.controller.shard_ranges import ShardRanges
-from broker.controller.split_merge import SplitMergeController
 from broker.controller.topic_changes import ControllerTopics
 from broker.controller.writes import Done, commit, storage_error
-from broker.metadata.cluster_view import Broker
 from broker.metadata.followed_settings import record_of
-from broker.metadata.node_registry import NodeRegistry, views
-from broker.metadata.placement import NodeView
 from broker.peers.shards import ProducerIdBlock
+from broker.replicas.loads import Loads
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.seals import Seals
 from broker.replicas.topics import RangeTopics
@@ -40,14 +38,15 @@ from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
 from txn.ledger import Charges, Resource
-from txn.store import Conflict, Delete, InvalidOperation, MetaStore, Put, StoreFailed
+from txn.store import Delete, InvalidOperation, MetaStore, Put, StoreFailed
+from wire.admin.cluster import LayoutChange
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
-NODES_MS = 1000
-MOVES_MS = 200
-"""How often replica moves and partition reassignments are advanced."""
+SHARD_RANGES_MS: Final = 1_000
+MAX_CHANGES: Final = 200
+"""The most unfinished changes that a status lists."""
 
 
 class Controller:
@@ -62,9 +61,7 @@ class Controller:
         topics: RangeTopics,
         view: RangesView,
         *,
-        members: Callable[[], Collection[int]],
-        awaiting_metadata: Collection[int],
-        peer_address: Callable[[int], str],
+        peers: Peers,
         new_uuid: Callable[[], UUID],
         rpc: RpcEndpoint,
         tiering: Tiering,
@@ -78,13 +75,14 @@ class Controller:
         self.term = term
         self.cluster = view
         self.tiering = tiering
-        self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid, charges)
         self._charges = charges
         for key, owner in store.scan(keys.GROUP_CONFIG_OWNERS):
             charges.set(Resource.GROUP_SETTINGS, key, {owner.value: 1})
-        self._members = members
-        self._awaiting_metadata = awaiting_metadata
-        self._peer_address = peer_address
+        self.nodes = nodes = NodeController(store, scheduler, rpc, peers, topics, settings)
+        self.registry = nodes.registry
+        self.node_views = nodes.views
+        self._ranges = topics
+        self.topics = ControllerTopics(store, scheduler, topics, view, self.node_views, new_uuid, charges)
         record = store.get(keys.NODE)
         self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
         if record is None:
@@ -92,50 +90,36 @@ class Controller:
         context = ControllerTerm(store, scheduler, topics, view, rpc, new_uuid)
         self.snapshots = SnapshotTaker(context)
         self.backups = Backups(context, self.snapshots, tiering.workers, self.cluster_id)
-        self.registry = NodeRegistry(store, scheduler.now_ms)
-        self.register_nodes()
-        if view.has_peers:
-            Periodic(scheduler, NODES_MS, self.register_nodes)
-            DeadNodeDetector(
-                self.registry, scheduler, view.down_nodes, lambda: settings.current.dead_node_timeout_ms
-            )
-        self.placement = RangePlacement(self.registry, topics, view, scheduler, rpc, store)
-        merging = Merging(
-            store,
-            topics,
-            scheduler,
-            self.placement.moves,
-            self.node_views,
-            lambda group: self.balancer.size_of(group),
-        )
-        self.layouts = SplitMergeController(
-            store,
-            topics,
-            scheduler,
-            led=view.leader_status,
-            new_group=self.topics.new_group,
-            seals=Seals(topics, scheduler, rpc, view.leader_of),
-            merging=merging,
-        )
-        shard_ranges = ShardRanges(
-            store, scheduler, topics, view, self.registry, self.layouts, self.topics.new_group
-        )
+        nodes.register()
+        loads, new_group = Loads(scheduler.now_ms, scheduler.monotonic_ms), self.topics.new_group
+        self.reconciler = Reconciler(store, scheduler, topics, view, nodes, new_group)
+        self.placement = PlacementDriver(scheduler, rpc, topics, view, nodes, self.reconciler, loads)
+        seals = Seals(topics, scheduler, rpc, view.leader_of)
+        self.layouts = LayoutRequests(store, scheduler, topics, nodes, self.reconciler, self.placement, seals)
+        self.balancer = RangeBalancer(topics, self.layouts, scheduler, view, loads)
+        shard_ranges = ShardRanges(store, scheduler, topics, view, self.registry, self.reconciler, new_group)
         if not topics.shard_groups:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
-        self.partition_placement = Reassigner(
-            store,
-            topics,
-            placement=self.placement,
-            layouts=self.layouts,
-            merging=merging,
-            nodes=self.node_views,
-        )
         if view.has_peers:
-            Periodic(scheduler, NODES_MS, shard_ranges.reconcile)
-            Periodic(scheduler, MOVES_MS, self.placement.moves.reconcile)
-            Periodic(scheduler, MOVES_MS, self.partition_placement.reconcile)
-        self.placement.held = lambda: merging.groups() | self.partition_placement.groups()
-        self.balancer = RangeBalancer(topics, self.layouts, scheduler, view, lambda: len(members()))
+            scheduler.spawn(self.placement.run())
+            Periodic(scheduler, SHARD_RANGES_MS, shard_ranges.reconcile)
+
+    def reconcile(self) -> None:
+        """Act on a change of the metadata, of a leader's report or of a node's liveness."""
+        self.topics.reconcile()
+        self.reconciler.wake()
+        if self.cluster.has_peers:
+            self.nodes.wake()
+
+    def range_changes(self) -> list[LayoutChange]:
+        """Describe the ranges that the reconciler is changing."""
+        return list(islice(self.reconciler.changes(self._ranges.unfinished), MAX_CHANGES))
+
+    def changes(self) -> list[LayoutChange]:
+        """Describe the unfinished changes of nodes and ranges, each with what it is doing or waiting for."""
+        return list(
+            islice(chain(self.nodes.changes(), self.range_changes(), self.placement.changes()), MAX_CHANGES)
+        )
 
     @property
     def config(self) -> BrokerConfig:
@@ -157,36 +141,13 @@ class Controller:
         block = ProducerIdBlock(ids.start, ids.stop)
         self.store.when_durable(lsn, lambda error: respond(block if error is None else None))
 
-    # Nodes.
-
-    def register_nodes(self) -> None:
-        """Record every member in the registry, with its client address and rack once it has announced them."""
-        brokers: dict[int, Broker] = {one.id: one for one in self.cluster.brokers()}
-        known = self.registry.all()
-        try:
-            for node in self._members():
-                one = brokers.get(node)
-                changes = {"peer": self._peer_address(node)}
-                if one is not None and one.port:
-                    changes |= {"address": join_address(one.host, one.port), "rack": one.rack or ""}
-                if node not in known:
-                    self.registry.change(node, "found", **changes)
-                elif one is not None:
-                    self.registry.change(node, "start", **changes)
-        except (KafkaError, StoreFailed, Conflict) as error:
-            log.info("cannot update the node registry: %s", error)
-
-    def node_views(self) -> Sequence[NodeView]:
-        """Return the nodes as placement sees them. A wiped node counts as down until it knows what it has lost."""
-        return views(self.registry.all(), {*self.cluster.down_nodes(), *self._awaiting_metadata})
-
     # Settings.
 
     def settings_of(self, name: str) -> tuple[Level, str]:
         """Return the level and record key of a broker resource, which may name any member of the cluster."""
         if name == "":
             return Level.ALL_BROKERS, record_of(Level.ALL_BROKERS, 0)
-        members = {*self._members(), *(one.id for one in self.node_views())}
+        members = {*self.cluster.members.voters(), *(one.id for one in self.node_views())}
         node = next((node for node in members if name == str(node)), None)
         if node is None:
             raise KafkaError(ErrorCode.invalid_request, f"broker {name!r} is not a member of this cluster")

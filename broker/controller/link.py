@@ -44,8 +44,7 @@ class ControllerLink:
     def reconcile(self) -> None:
         """Let a local controller act on a change of the metadata, of a leader or of a node."""
         if self.local is not None:
-            self.local.topics.reconcile()
-            self.local.layouts.reconcile()
+            self.local.reconcile()
 
     def _reserve_ids(self, peer: int, request: ProducerIdsRequest, respond: Respond[ProducerIdBlock]) -> None:
         if self.local is not None:
@@ -69,4 +68,4 @@ class ControllerLink:
 
     def _replica_dropped(self, peer: int, message: ReplicaDropped) -> None:
         if self.local is not None:
-            self.local.placement.moves.dropped(message.group, peer)
+            self.local.reconciler.on_dropped(message.group, peer)

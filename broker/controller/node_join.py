@@ -14,7 +14,7 @@ import msgpack
 
 from broker.controller.bootstrap import ClusterBootstrap, DataDirectoryLost
 from broker.metadata.data_directory import REMOVED_LINE, mark_removed
-from broker.metadata.fatal import Fatal
+from broker.metadata.fatal import Fatal, Removed
 from broker.peers.membership import BootstrapState, JoinIntent, JoinOffer, PeerAddresses
 from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.net.envelope import PeerMessage
@@ -46,8 +46,8 @@ class NodeJoin:
     Args:
         configured: The node ids in `--peers`. Empty for a single broker.
         new_directory_id: Returns a random id for a new data directory.
-        has_nothing: Returns True while this node has applied no committed metadata. The entries in its log, including
-            the one that records its directory id, may then still be lost.
+        awaits_admission: Returns True until this node knows a committed membership that lists it. The entries that add
+            it and record its directory id may be lost until then.
         on_wiped: Called with the reason if the cluster knows this empty node under another directory id. It must
             mark the node's state as lost, durably, or raise.
         fatal: Called when the node has to stop.
@@ -60,7 +60,7 @@ class NodeJoin:
         disk: Disk,
         new_directory_id: Callable[[], int],
         *,
-        has_nothing: Callable[[], bool],
+        awaits_admission: Callable[[], bool],
         on_wiped: Callable[[str], None],
         fatal: Callable[[Exception], None],
     ) -> None:
@@ -69,7 +69,7 @@ class NodeJoin:
         self.announced_ids: dict[int, int] = {}
         """The directory id in each node's latest `JoinIntent`."""
         self._disk = disk
-        self._has_nothing = has_nothing
+        self._awaits_admission = awaits_admission
         self._on_wiped = on_wiped
         self._fatal = fatal
         self.bootstrap = self._read_bootstrap(rpc.node_id, configured, new_directory_id)
@@ -126,8 +126,8 @@ class NodeJoin:
 
     @property
     def is_joining(self) -> bool:
-        """Whether this node has no metadata yet and is not known to be a founder."""
-        return self._has_nothing() and not (self.is_done and self.bootstrap.is_founder)
+        """Whether this node awaits its admission and is not known to be a founder."""
+        return self._awaits_admission() and not (self.is_done and self.bootstrap.is_founder)
 
     def announcements(self, *, repeat_bootstrap: bool) -> list[PeerMessage]:
         """Return the messages to send to all peers now.
@@ -150,7 +150,7 @@ class NodeJoin:
         self.peer_directory.mark_empty(peer)
 
     def _on_join_offer(self, peer: int, offer: JoinOffer) -> None:
-        if self._has_nothing():
+        if self._awaits_admission():
             self.peer_directory.extra_addresses |= offer.addresses
             self.remember_addresses(offer.addresses)
         recorded = offer.recorded_directory_id
@@ -172,7 +172,7 @@ class NodeJoin:
             mark_removed(self._disk)
         except OSError as error:
             log.warning("cannot mark the data directory as removed: %s", error)
-        self._fatal(Fatal(REMOVED_LINE))
+        self._fatal(Removed(REMOVED_LINE))
 
     def _update(self, apply: Callable[[], bool], known: BootstrapState) -> None:
         """Apply a message and store the result. `known` is what its sender knows."""

@@ -8,15 +8,15 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Final
 from uuid import UUID
 
 from broker.config.topic_names import SHARDS_TOPIC
-from broker.controller.split_merge import SplitMergeController
-from broker.metadata import shards, succession
+from broker.controller.reconciler import Reconciler
+from broker.metadata import desired, shards, succession
+from broker.metadata.next_step import Step
 from broker.metadata.node_registry import NodeRegistry, NodeState, views
-from broker.metadata.records import RangeRecord, put_range, stored_range
+from broker.metadata.records import RangeRecord
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler
@@ -39,7 +39,7 @@ class ShardRanges:
         topics: RangeTopics,
         view: RangesView,
         registry: NodeRegistry,
-        layouts: SplitMergeController,
+        reconciler: Reconciler,
         new_group: Callable[[], int],
     ) -> None:
         self._store = store
@@ -47,7 +47,7 @@ class ShardRanges:
         self._topics = topics
         self._view = view
         self._registry = registry
-        self._layouts = layouts
+        self._reconciler = reconciler
         self._new_group = new_group
 
     def create(self, count: int, topic_id: UUID) -> None:
@@ -84,14 +84,16 @@ class ShardRanges:
             log.info("cannot change the ranges of the coordinator shards now: %s", error)
 
     def _adapt(self, group: int, factor: int, nodes: int) -> None:
-        record = stored_range(self._store, group)
+        record = self._topics.ranges.get(group)
         if record is None or record.becomes or record.lost:
             return
         if record.factor != factor:
-            self._store.apply([put_range(group, replace(record, wanted=factor))])
+            self._reconciler.apply(
+                Step(f"{factor} replicas are wanted", {group: desired.with_factor(record, factor)})
+            )
             return
         at = shards.split_points(record.first, record.last, len(self._topics.shard_groups), nodes)
         # Replicas are added first, so that one log is copied instead of several.
         if at and succession.is_at_rest(record) and len(record.replicas) == factor:
-            log.info("splitting coordinator shards %d-%d for %d nodes", record.first, record.last, nodes)
-            self._layouts.record_request({group: record}, succession.cut(record.first, record.last, at))
+            spans = succession.cut(record.first, record.last, at)
+            self._reconciler.apply(Step(f"splitting for {nodes} nodes", {group: record}, spans))

@@ -385,7 +385,7 @@ class ControllerTopics:
 
         def ops() -> list[Op]:
             stored_topic(self._store, topic)
-            named = (keys.topic, keys.log_starts, keys.merge, keys.reassignment)
+            named = (keys.topic, keys.log_starts)
             ranges = map(keys.replicated_range, self._stored_ranges(topic))
             return [*(Delete(key(topic.name)) for key in named), *map(Delete, ranges)]
 

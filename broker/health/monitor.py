@@ -16,7 +16,7 @@ from broker.monitoring.problems import Finding, Kind, Problems
 from broker.replicas.range_summaries import REFRESH_STEP
 from raftish.tasks import Future, TaskScope, completion, next_iteration
 from storage.io.clock import Scheduler, Timer
-from storage.io.disk_guard import effective_reserve
+from storage.io.disk_guard import is_low
 from txn.transaction import NEVER_MS, Transaction
 from wire.admin import inspection
 from wire.admin.cluster import Node, Range
@@ -29,9 +29,6 @@ CHECK_COST_FACTOR: Final = 200
 HISTORY_SAMPLES: Final = 150
 MAX_OPEN_TRANSACTIONS: Final = 1_000
 """In one response."""
-DISK_LOW_FRACTION: Final = 0.1
-DISK_LOW_MAX_BYTES: Final = 10 << 30
-"""Ten percent of a large disk is plenty, so `disk_low` also needs less than this much to be free."""
 DISK_FULL_BYTES: Final = 16 << 20
 
 
@@ -144,9 +141,7 @@ class Monitor:
 
     def _disk_findings(self) -> Iterator[Finding]:
         total, free = self.disk_space()
-        # Writes stop at the reserve, so the warning must come before that.
-        reserve = effective_reserve(total, self._settings.current.disk_reserve_bytes)
-        if 0 <= free < reserve + min(total * DISK_LOW_FRACTION, DISK_LOW_MAX_BYTES):
+        if is_low(total, free, self._settings.current.disk_reserve_bytes):
             kind = Kind.DISK_FULL if free < DISK_FULL_BYTES else Kind.DISK_LOW
             message = f"node {self.node_id} has {free >> 20:,} MiB of {total >> 20:,} MiB free in its data directory"
             yield Finding(kind, f"node {self.node_id}", message)
@@ -234,6 +229,7 @@ class Monitor:
             problems=tuple(self.problems.active),
             throughput=tuple(self._history),
             last_backup_ms=last.started_ms if (last := probe.tiering.catalog.backup.last) else None,
+            changes=tuple(probe.changes()),
         )
 
     def describe_transactions(

@@ -12,6 +12,7 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from broker.config.listeners import DEFAULT_LISTENER, join_address
+from broker.controller.link import ControllerLink
 from broker.coordinator.manager import ShardManager
 from broker.groups import group_views
 from broker.metadata.cluster_view import METADATA, RangeStatus, on_listener, range_name
@@ -31,14 +32,15 @@ from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
 from txn.records import State
 from txn.transaction import Transaction
+from wire.admin.cluster import LayoutChange, Range
 from wire.admin.cluster import Node as Member
-from wire.admin.cluster import Range
 
 
 class ProbedClusterNode(Protocol):
     """The parts of a `ClusterNode` that monitoring reads."""
 
     links: PeerLinks
+    controller: ControllerLink
     topics: RangeTopics
     metadata: MetadataGroup
     replica_manager: ReplicaManager
@@ -77,6 +79,11 @@ class Probe:
 
     def ranges(self) -> Sequence[Range]:
         return [describe_range(one) for one in self.view.ranges()]
+
+    def changes(self) -> Sequence[LayoutChange]:
+        """The cluster's unfinished layout changes, if this node is the controller."""
+        controller = self._member.controller.local
+        return controller.changes() if controller is not None else ()
 
     def topics(self) -> Iterator[tuple[str, Sequence[Partition]]]:
         """Every topic's name and partitions, including partitions without a replica here."""

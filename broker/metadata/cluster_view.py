@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from broker.config.listeners import DEFAULT_LISTENER
-from broker.metadata.placement import RangeView
 from wire.errors import KafkaError
 
 NO_NODE = -1
@@ -68,41 +67,10 @@ class RangeStatus:
     epoch: int
     learners: tuple[int, ...] = ()
     lag: Mapping[int, int] = field(default_factory=dict)
-    leader_since_ms: int = 0
     wanted: int | None = None
-    barred: frozenset[int] = frozenset()
-    is_fixed: bool = False
-    is_moving: bool = False
-    preferred_leader: int | None = None
-    shards: int = 0
-    joining: tuple[int, ...] = ()
-    """This and the fields above it are as in `RangeView`."""
+    """The replication factor. The metadata group has none."""
     out_of_sync: frozenset[int] = frozenset()
     """Replicas that do not answer their leader, or that it has reported as too far behind."""
-
-    def for_placement(self) -> RangeView:
-        """Convert for placement. A replica of unknown lag counts as current: at worst a transfer to it is given up."""
-        current = (
-            frozenset(node for node in self.replicas if self.lag.get(node, 0) <= CURRENT_LAG)
-            - self.out_of_sync
-        )
-        leader = self.leader if self.leader != NO_NODE else None
-        return RangeView(
-            self.name,
-            self.replicas,
-            leader,
-            self.learners,
-            current,
-            self.leader_since_ms,
-            self.wanted or len(self.replicas),
-            self.barred,
-            self.is_fixed,
-            self.is_moving,
-            self.preferred_leader,
-            is_metadata=self.name == METADATA,
-            shards=self.shards,
-            joining=self.joining,
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,3 +96,8 @@ class Quorum:
 def range_name(topic: str, first: int, last: int) -> str:
     """Return the display name of a range: its topic and its partitions."""
     return f"{topic} {first}" if first == last else f"{topic} {first}-{last}"
+
+
+def node_names(nodes: Collection[int]) -> str:
+    """Return "node 1" or "nodes 1, 2", for messages."""
+    return f"node{'s' if len(nodes) != 1 else ''} {', '.join(map(str, sorted(nodes)))}"

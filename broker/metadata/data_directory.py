@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from broker.metadata.fatal import Removed
 from storage.io.disk import Disk
 from storage.io.small_files import read_file, replace_file
 from storage.segment.files import ancestors
@@ -34,15 +35,15 @@ def claim(disk: Disk, node_id: int) -> None:
     """Check the marker, or write it into an empty directory.
 
     Raises:
-        ForeignDataDirectory: The directory belongs to another node or a removed node, has another format, or holds
-            other files.
+        ForeignDataDirectory: The directory belongs to another node, has another format, or holds other files.
+        Removed: It belongs to a node that was removed.
     """
     if not has_marker(disk):
         _create_marker(disk, f"sealog format {FORMAT_VERSION} node {node_id}")
     elif (owner := owner_of(disk)) != node_id:
         raise ForeignDataDirectory(f"it belongs to node {owner}, but this is node {node_id}; check --node-id")
     elif disk.exists(REMOVED):
-        raise ForeignDataDirectory(
+        raise Removed(
             f"node {node_id} was removed from its cluster with this data directory; use an empty "
             f"one, and `sealog cluster add` with a new node id"
         )

@@ -1,9 +1,7 @@
 """The state machine of a replica move in a `RangeRecord`, and the next Raft membership change that it needs. No I/O.
 
-A move sets the record's `target`. Adding a node appends it, and the node joins as a learner first. Removing a node
-drops it. Removing a node that is still being added sets the target back to the current replicas. A range makes one move
-at a time. The move is done when the leader reports, for this `step`, a committed membership that equals the target and
-has no learners. A removal is never reverted before that, because the group may have dropped the node already.
+A move adds or removes one node, by setting the record's `target`. It is done when the leader reports, for this `step`,
+a committed membership that equals the target. Until then the node keeps its replica, so the move can be reversed.
 
 A former voter is added again only when no log still lists it as a voter: all former voters have deleted their replicas,
 and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
@@ -21,14 +19,33 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from broker.metadata.placement import AddReplica, Move, RemoveReplica, has_majority
+from broker.metadata import succession
+from broker.metadata.cluster_view import NO_NODE, node_names
 from broker.metadata.records import RangeRecord
 from raftish.core.membership import Change, Membership, Step
 
 
-def may_hold(record: RangeRecord, node: int) -> bool:
-    """Return whether the record allows that `node` is still a member of the Raft group."""
-    return node in record.holders or (bool(record.target) and node in record.left)
+def has_majority(voters: Collection[int], nodes: Collection[int]) -> bool:
+    return 2 * len(set(voters).intersection(nodes)) > len(voters)
+
+
+def removal_obstacle(voters: Collection[int], node: int, intact: Collection[int]) -> str:
+    """Decide whether the replica on `node` may be removed or wiped. See docs/raft.md, "Removing a replica".
+
+    It may if a majority of the other voters is intact, because those have the log and can elect a leader.
+
+    Args:
+        intact: The replicas that respond and are known to have the committed entries.
+
+    Returns:
+        Why the replica must stay, or an empty string if it may go.
+    """
+    rest = set(voters) - {node}
+    if not rest:
+        return f"node {node} has the only replica"
+    if node in voters and not has_majority(rest, intact):
+        return f"without node {node}, no majority would be intact: {node_names(rest - set(intact))} must catch up"
+    return ""
 
 
 def dropped(record: RangeRecord, node: int) -> RangeRecord | None:
@@ -51,46 +68,18 @@ def forgotten(record: RangeRecord, step: int, *, is_whole: bool) -> RangeRecord 
     return replace(record, left=(), dropped=())
 
 
-def next_move(record: RangeRecord, nodes: Collection[int], up: Collection[int], reason: str) -> Move | None:
-    """Return the range's next move towards `nodes`, or None if it has to wait. Replicas are added first."""
-    if record.target:
-        for node in record.target:
-            if node not in record.replicas and (node not in nodes or node not in up):
-                return RemoveReplica(
-                    record.name, node, "it was only catching up, and is down or no longer wanted"
-                )
-        return None
-    missing = [node for node in nodes if node not in record.replicas]
-    if missing:
-        free = [node for node in missing if node in up and node not in record.left]
-        return AddReplica(record.name, free[0], reason) if free else None
-    for node in sorted(set(record.replicas).difference(nodes), key=lambda node: (node in up, node)):
-        if has_majority([other for other in record.replicas if other != node], up):
-            return RemoveReplica(record.name, node, reason)
-    return None
+def started(record: RangeRecord, node: int) -> RangeRecord:
+    """Return the record with a move that removes `node` if it is a replica, and adds it otherwise."""
+    assert succession.is_at_rest(record)
+    assert node not in record.left
+    return reversed_move(replace(record, began=record.founders, target=record.replicas, moved_node=node))
 
 
-def ordered(record: RangeRecord, move: Move) -> RangeRecord | None:
-    """Return the record with `move` started, or None if the move is not possible now."""
-    if record.becomes:
-        return None  # the range is being split or merged; its children can move later
-    if isinstance(move, AddReplica):
-        if record.target or move.node in record.replicas or move.node in record.left:
-            return None
-        return _towards(record, (*record.replicas, move.node))
-    if not isinstance(move, RemoveReplica):
-        return None
-    rest = tuple(node for node in record.replicas if node != move.node)
-    if not record.target:
-        return _towards(record, rest) if move.node in record.replicas and rest else None
-    if move.node in record.target and move.node not in record.replicas:
-        given_up = _towards(record, record.replicas)
-        return replace(given_up, left=(*record.left, move.node))
-    return None
-
-
-def _towards(record: RangeRecord, target: tuple[int, ...]) -> RangeRecord:
-    return replace(record, began=record.founders, target=target, step=record.step + 1)
+def reversed_move(record: RangeRecord) -> RangeRecord:
+    """Return the record with its running move turned around."""
+    node = record.moved_node
+    target = record.ordered(set(record.target) ^ {node})
+    return replace(record, target=target, step=record.step + 1)
 
 
 def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRecord | None:
@@ -98,20 +87,25 @@ def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRec
     if not record.target or step != record.step or set(voters) != set(record.target):
         return None
     gone = record.holders.difference(record.target)
-    return replace(record, replicas=record.target, target=(), left=(*record.left, *sorted(gone)))
+    return replace(
+        record, replicas=record.target, target=(), moved_node=NO_NODE, left=(*record.left, *sorted(gone))
+    )
 
 
-def next_change(goal: Collection[int], members: Membership) -> Change | None:
-    """Return the next membership change towards `goal`, or None. Voters are added before others are removed."""
-    wanted = set(goal)
+def next_change(goal: Collection[int], members: Membership, intact: Collection[int]) -> Change | None:
+    """Return the leader's next membership change towards `goal`, or None if there is none or it has to wait."""
+    wanted, voters = set(goal), members.voters
     for node in sorted(members.learners - wanted):
         return Change(Step.REMOVE, node)
     for node in sorted(members.learners):
-        return Change(Step.PROMOTE, node)
-    for node in sorted(wanted - members.voters):
+        return (
+            Change(Step.PROMOTE, node) if node in intact and has_majority(voters | {node}, intact) else None
+        )
+    for node in sorted(wanted - voters):
         return Change(Step.ADD_LEARNER, node)
-    for node in sorted(members.voters - wanted):
-        return Change(Step.REMOVE, node)
+    for node in sorted(voters - wanted):
+        if not removal_obstacle(voters, node, intact):
+            return Change(Step.REMOVE, node)
     return None
 
 

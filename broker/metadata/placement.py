@@ -1,13 +1,10 @@
 """The placement rules: which nodes hold and lead which ranges. Pure functions over plain data.
 
-`place` chooses the replicas of a new range. `decide` compares the current state with the wanted one and returns the
-next moves, each with a reason for operators. To add a rule, extend `_Decision.plan` for leaders or `placement_cost` for
-replicas.
+`place` chooses the replicas of a new range. `decide` returns leadership transfers, and new desired layouts that
+`next_step` then carries out. To add a rule, extend `_Decision.plan` for leaders or `placement_cost` for replicas.
 
 - A node never holds two replicas of one range. Only `place` uses nodes that are down, and only for a minority.
-- A new replica catches up before the old one is removed. A range makes one move at a time, and at most
-  `max_replica_moves` ranges move at once.
-- No replica is removed if the remaining ones would lack a live majority, and none moves in a range that lacks one.
+- A replica moves only to a node with room for it, and for balance never to one that is low on disk space.
 - A dead node's replicas are replaced where another node can take them. No replica moves for balance while a node that
   is down holds one: it would use up the free nodes, and the counts are about to change.
 - The ranges of the coordinator shards are a class of their own, with their own counts and limits.
@@ -18,13 +15,17 @@ replicas.
 from __future__ import annotations
 
 from collections import Counter, defaultdict, deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from operator import attrgetter
+from operator import itemgetter
 from typing import Final, Literal
 
-from broker.metadata.placement_cost import NOTHING, Cost, Costs, racks_of
+from broker.metadata import moves
+from broker.metadata.cluster_view import node_names
+from broker.metadata.placement_cost import NOTHING, Costs, racks_of
+from broker.metadata.records import Cause, RangeRecord
 from broker.metadata.shard_leaders import Transfer, best_chain
+from broker.peers.ranges import LeaderStatus
 
 State = Literal["up", "draining", "leaving", "away"]
 """A draining node gives up its leaderships, and its replicas if other nodes can take them. A leaving node gives up
@@ -55,6 +56,27 @@ class NodeView:
     """Implied by "away". A leaving node may be up or down."""
     is_dead: bool = False
     """It has been down for longer than `dead_node_timeout_ms`."""
+    room_bytes: int = 1 << 62
+    """The free space above `disk_reserve_bytes`, rounded down. 0 if the disk is full."""
+    is_disk_low: bool = False
+    max_replicas: int = 1 << 62
+    """Its `limits.replicas_per_node`."""
+
+    @property
+    def takes_replicas(self) -> bool:
+        return self.state == "up" and self.room_bytes > 0
+
+
+def describe_node(nodes: Mapping[int, NodeView], node_id: int) -> str:
+    """Say why a node cannot hold a replica."""
+    node = nodes.get(node_id)
+    if node is None:
+        return f"node {node_id} was removed"
+    if node.state == "away":
+        return f"node {node_id} is {'dead' if node.is_dead else 'down'}"
+    if node.state == "up":
+        return f"the disk of node {node_id} is full"
+    return f"node {node_id} is {node.state}{' and down' if node.is_down else ''}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,27 +88,40 @@ class RangeView:
     replicas: tuple[int, ...]
     """Voters."""
     leader: int | None = None
-    learners: tuple[int, ...] = ()
-    """Replicas that are catching up. Their leader promotes them without a further move."""
     current: frozenset[int] = frozenset()
-    """The voters that are nearly caught up, and so can take over the leadership at once."""
+    """The voters that the leader reports as intact and in sync."""
     leader_since_ms: int = 0
     wanted: int = 3
     """The replication factor."""
     barred: frozenset[int] = frozenset()
     """The nodes that may not be given a replica of this range."""
-    is_fixed: bool = False
-    """Placement may move the leader, but not the replicas."""
-    is_moving: bool = False
-    """A replica move is running. The only further move allowed is to cancel it."""
+    heading_for: tuple[int, ...] = ()
+    """The replicas that the range will have, if it is being changed. Placement then leaves its replicas alone."""
+    cause: Cause | None = None
+    """Of its desired layout, if it has one."""
     preferred_leader: int | None = None
     """Set if a client assigned the replicas. Neither they nor the leader are then moved for balance."""
     is_metadata: bool = False
     """Its leader is the controller. Moving that cuts off admin requests, so it takes no part in leader balancing."""
     shards: int = 0
     """The number of coordinator shards in the range, or 0 for a topic's range."""
-    joining: tuple[int, ...] = ()
-    """The node that a move adds. Even as a voter, it completes the move only when it has stored its promotion."""
+
+    @classmethod
+    def of(cls, record: RangeRecord, report: LeaderStatus | None) -> RangeView:
+        heading_for = record.goal if record.target or record.becomes else ()
+        return cls(
+            record.name,
+            record.replicas,
+            report.leader if report else None,
+            frozenset(report.intact).intersection(report.in_sync) if report else frozenset(),
+            report.since_ms if report else 0,
+            record.factor,
+            frozenset(record.left),
+            record.desired[0].target.replicas if record.desired else heading_for,
+            record.desired[0].cause if record.desired else None,
+            record.replicas[0] if record.assigned else None,
+            shards=record.last - record.first + 1 if record.holds_shards else 0,
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,31 +133,22 @@ class Policy:
     return_cooldown_ms: int = 10_000
     """A node that has been up for less than this gets no leaderships for balance."""
     max_leader_moves: int = 8
-    max_replica_moves: int = 1
+    max_copies: int = 4
+    """Each copies a whole log, in competition with clients for the leader's disk and network."""
+    max_removals: int = 100
 
 
 @dataclass(frozen=True, slots=True)
-class AddReplica:
-    """Make `node` a learner of the range, and a voter when it has caught up."""
+class MoveReplicas:
+    """Make `replicas` the range's desired layout."""
 
     range: str
-    node: int
+    replicas: tuple[int, ...]
+    cause: Cause
     reason: str = field(compare=False)
 
     def __str__(self) -> str:
-        return f"{self.range}: add a replica on node {self.node}: {self.reason}"
-
-
-@dataclass(frozen=True, slots=True)
-class RemoveReplica:
-    """Take `node`, a voter or a learner, out of the range's group."""
-
-    range: str
-    node: int
-    reason: str = field(compare=False)
-
-    def __str__(self) -> str:
-        return f"{self.range}: remove the replica on node {self.node}: {self.reason}"
+        return f"move to {node_names(self.replicas)} ({self.reason})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,28 +161,22 @@ class MoveLeader:
     reason: str = field(compare=False)
 
     def __str__(self) -> str:
-        return f"{self.range}: move the leader from node {self.source} to node {self.target}: {self.reason}"
+        return f"move the leader from node {self.source} to node {self.target}: {self.reason}"
 
 
-Move = AddReplica | RemoveReplica | MoveLeader
+Move = MoveReplicas | MoveLeader
 """Moves compare equal regardless of their reasons."""
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The result of one placement pass.
-
-    `moves` may run concurrently. `waiting` describes the changes that are needed but not possible yet.
-    """
+    """The result of one placement pass. The `moves` may run concurrently."""
 
     moves: tuple[Move, ...] = ()
-    waiting: tuple[str, ...] = ()
-
-    def lines(self) -> list[str]:
-        """Describe the plan for a dry run: one line per move, then one per change that waits."""
-        if not self.moves and not self.waiting:
-            return ["nothing to move: every range is where it should be"]
-        return [str(move) for move in self.moves] + [f"waiting: {one}" for one in self.waiting]
+    waiting: tuple[tuple[str, str], ...] = ()
+    """(range, reason) for each change that is needed but not possible now."""
+    queued: tuple[str, ...] = ()
+    """The ranges whose needed change waits only for the limits of the `Policy`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,47 +199,66 @@ class Usage:
 def place(nodes: Sequence[NodeView], usage: Usage, replication_factor: int) -> tuple[int, ...]:
     """Choose the replicas of a new range, with the preferred leader first.
 
-    Spreads them over racks, then prefers the nodes with the fewest replicas. A node that is draining or down is used
-    only if there are too few others, and only for a minority.
+    Avoids full disks, spreads them over racks, avoids disks that are low on space, and then prefers the nodes with
+    the fewest replicas. A node that is draining or down is used only for a minority, if there are too few others.
 
     Raises:
         PlacementError: Too few nodes are not leaving, or no majority of the replicas would be up and not draining.
     """
     held, led = usage.held, usage.led
     racks = racks_of((node.id, node.rack) for node in nodes)
+    full = {node.id for node in nodes if not node.room_bytes}
+    low = {node.id for node in nodes if node.is_disk_low}
     chosen: list[int] = []
     for state in ("up", "draining", "away"):
         left = [node.id for node in nodes if node.state == state]
         while left and len(chosen) < replication_factor:
             used = Counter(racks[node] for node in chosen)
-            best = min(left, key=lambda node: (used[racks[node]], held[node], led[node], node))
+            best = min(
+                left,
+                key=lambda node: (node in full, used[racks[node]], node in low, held[node], led[node], node),
+            )
             chosen.append(best)
             left.remove(best)
     up = {node.id for node in nodes if node.state == "up"}
-    if len(chosen) < replication_factor or not has_majority(chosen, up):
+    if len(chosen) < replication_factor or not moves.has_majority(chosen, up):
         raise PlacementError(
             f"{replication_factor} replicas are asked for; of {len(nodes)} nodes {len(up)} are up and not draining"
         )
     return tuple(sorted(chosen, key=lambda node: (node not in up, led[node], chosen.index(node))))
 
 
-def decide(nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Policy, now_ms: int) -> Plan:
-    """Return the next moves, at most one per range. Those of each class of ranges come in the order of urgency."""
-    of_shards = _ShardDecision(nodes, [one for one in ranges if one.shards], policy, now_ms).plan()
-    others = _Decision(nodes, [one for one in ranges if not one.shards], policy, now_ms).plan()
-    return Plan(others.moves + of_shards.moves, others.waiting + of_shards.waiting)
+def decide(
+    nodes: Sequence[NodeView],
+    ranges: Sequence[RangeView],
+    policy: Policy,
+    now_ms: int,
+    size_of: Callable[[str], int] = lambda name: 0,
+) -> Plan:
+    """Return the next moves, at most one per range. Those of each class of ranges come in the order of urgency.
 
-
-def has_majority(voters: Collection[int], live_nodes: Collection[int]) -> bool:
-    return 2 * len(set(voters).intersection(live_nodes)) > len(voters)
+    Args:
+        size_of: Returns the bytes of a range's log, or 0 if they are unknown.
+    """
+    shards = _ShardDecision(nodes, [one for one in ranges if one.shards], policy, now_ms, size_of).plan()
+    others = _Decision(nodes, [one for one in ranges if not one.shards], policy, now_ms, size_of).plan()
+    return Plan(others.moves + shards.moves, others.waiting + shards.waiting, others.queued + shards.queued)
 
 
 class _Decision:
     """The working state of one call of `decide`."""
 
     def __init__(
-        self, nodes: Sequence[NodeView], ranges: Sequence[RangeView], policy: Policy, now_ms: int
+        self,
+        nodes: Sequence[NodeView],
+        ranges: Sequence[RangeView],
+        policy: Policy,
+        now_ms: int,
+        size_of: Callable[[str], int],
     ) -> None:
+        self.size_of = size_of
+        self.room = {node.id: node.room_bytes for node in nodes if node.state == "up"}
+        """The free bytes of the nodes that are up, less the copies that are running or decided."""
         self.nodes = {node.id: node for node in nodes}
         self.ranges = ranges
         self.policy = policy
@@ -231,7 +270,8 @@ class _Decision:
         self.moves: list[Move] = []
         self.leader_moves = 0
         self.touched: set[str] = set()
-        self.waiting: list[str] = []
+        self.waiting: list[tuple[str, str]] = []
+        self.queued: list[str] = []
         assert len(self.nodes) == len(nodes), "a node is named twice"
         assert len({one.name for one in ranges}) == len(ranges), "a range is named twice"
 
@@ -240,7 +280,7 @@ class _Decision:
         self._move_replicas()
         self._restore_preferred_leaders()
         self._spread_leaders()
-        return Plan(tuple(self.moves), tuple(dict.fromkeys(self.waiting)))
+        return Plan(tuple(self.moves), tuple(self.waiting), tuple(self.queued))
 
     def _move(self, move: Move) -> None:
         self.moves.append(move)
@@ -257,13 +297,10 @@ class _Decision:
         return node_id not in self.nodes or self.nodes[node_id].state == "leaving"
 
     def _why_not(self, node_id: int) -> str:
-        node = self.nodes.get(node_id)
-        if node is None:
-            return f"node {node_id} was removed"
-        return f"node {node_id} is {'dead' if node.is_dead and node.state == 'away' else node.state}"
+        return describe_node(self.nodes, node_id)
 
     def _lacks_quorum(self, one: RangeView) -> bool:
-        return bool(self.down) and 2 * len(self.down.intersection(one.replicas)) >= len(one.replicas)
+        return one.leader is None or 2 * len(self.down.intersection(one.replicas)) >= len(one.replicas)
 
     # -- leaders
 
@@ -285,7 +322,7 @@ class _Decision:
             able = self._successors(one)
             if not able:
                 self.waiting.append(
-                    f"{one.name}: {self._why_not(one.leader)}, but no other replica can lead yet"
+                    (one.name, f"{self._why_not(one.leader)}, but no other replica can lead yet")
                 )
             elif self._room_for_leaders():
                 self._move(MoveLeader(one.name, one.leader, able[0], self._why_not(one.leader)))
@@ -301,13 +338,14 @@ class _Decision:
 
     def _is_stable(self, one: RangeView) -> bool:
         """Whether the range's leader may be moved for a reason that is not urgent."""
-        if one.leader not in self.up or one.name in self.touched or one.learners:
+        if one.leader not in self.up or one.name in self.touched or one.heading_for:
             return False
         return self.now_ms - one.leader_since_ms >= self.policy.leader_cooldown_ms
 
     def _is_warm(self, node_id: int) -> bool:
-        """Whether the node has been up for long enough to be given leaderships."""
-        return self.now_ms - self.nodes[node_id].since_ms >= self.policy.return_cooldown_ms
+        """Whether the node has been up for long enough to be given leaderships, and has room for writes."""
+        node = self.nodes[node_id]
+        return node.room_bytes > 0 and self.now_ms - node.since_ms >= self.policy.return_cooldown_ms
 
     def _spread_leaders(self) -> None:
         """Move leaderships to nodes that lead fewer ranges, until no such move is left or allowed."""
@@ -349,139 +387,137 @@ class _Decision:
     # -- replicas
 
     def _move_replicas(self) -> None:
-        moving: list[RangeView] = []
         # Ranges that are placed alike have the same costs, so only one of each kind needs to be scored.
         alike: defaultdict[object, list[RangeView]] = defaultdict(list)
-        for one in self.ranges:
-            if one.is_fixed:
-                continue
-            if one.is_moving or one.learners or len(one.replicas) > one.wanted:
-                moving.append(one)
-            else:
-                alike[one.replicas, one.wanted, one.barred, one.preferred_leader].append(one)
+        copies: Counter[Cause | None] = Counter()
+        ranges = [one for one in self.ranges if not one.is_metadata]
+        for one in ranges:
+            if not one.heading_for:
+                if one.name not in self.touched:
+                    alike[
+                        one.replicas, one.wanted, one.barred, one.preferred_leader, one.leader is None
+                    ].append(one)
+            elif not self._lacks_quorum(one):  # A copy that cannot proceed must not keep the others waiting.
+                for node in self.up.intersection(one.heading_for).difference(one.replicas):
+                    copies[one.cause] += 1
+                    self.room[node] -= self.size_of(one.name)
         staying = {
             node.id: node.rack
             for node in self.nodes.values()
             if node.state not in GIVING_UP and not node.is_dead
         }
-        held = Counter(node for one in self.ranges for node in one.replicas + one.learners)
-        costs = Costs(staying, held)
-        for one in moving:
-            if one.name not in self.touched:
-                self._continue_move(one, costs)
-        balances = all(self.down.isdisjoint(one.replicas) or one.is_metadata for one in self.ranges)
-        # A move that has lost its quorum must not keep the other ranges waiting.
-        running = sum(not self._lacks_quorum(one) for one in moving)
-        for _ in range(self.policy.max_replica_moves - running):
-            found, replaced = self._next_replica_move(alike.values(), costs, balances=balances)
-            if found is None:
-                return
-            self._move(found)
-            costs.held[found.node] += 1 if isinstance(found, AddReplica) else -1
-            if replaced is not None:
-                costs.held[replaced] -= 1
-
-    def _continue_move(self, one: RangeView, costs: Costs) -> None:
-        """Decide the next step of a range whose replicas are moving."""
-        for node_id in one.learners or one.joining:
-            if node_id not in self.up:
-                reason = f"{self._why_not(node_id)}, and was only catching up"
-                self._move(RemoveReplica(one.name, node_id, reason))
-                return
-        if one.learners or one.is_moving:
-            return
-        # The range has a surplus replica. Remove the one whose removal lowers the total cost most.
-        choices = [node for node in one.replicas if has_majority(_less(one.replicas, node), self.up)]
-        if not choices:
-            self.waiting.append(
-                f"{one.name}: has too many replicas, but removing one would leave no majority"
-            )
-            return
-
-        def order(node: int) -> tuple[tuple[int, ...], bool, Cost, bool, int]:
-            cost = costs.change(one.replicas, _less(one.replicas, node), one.wanted)
-            return cost[:3], node not in self.down, cost, node == one.leader, node
-
-        self._remove(one, min(choices, key=order))
-
-    def _remove(self, one: RangeView, node_id: int) -> None:
-        """Remove a replica. If it is the leader, move the leadership first."""
-        node = self.nodes.get(node_id)
-        if node is None or node.state != "up":
-            reason = f"{self._why_not(node_id)}, and another node has taken its place"
-        else:
-            reason = f"it has {len(one.replicas)} replicas, {one.wanted} are wanted"
-        if one.leader != node_id:
-            self._move(RemoveReplica(one.name, node_id, reason))
-            return
-        able = self._successors(one)
-        if able:
-            self._move(MoveLeader(one.name, node_id, able[0], f"its replica on node {node_id} goes next"))
-        else:
-            self.waiting.append(f"{one.name}: the replica on node {node_id} goes, but no other can lead yet")
-
-    def _next_replica_move(
-        self, kinds: Iterable[list[RangeView]], costs: Costs, *, balances: bool
-    ) -> tuple[AddReplica | RemoveReplica | None, int | None]:
-        """Return the new move that lowers the total cost most, if any, and the replica that it will replace."""
-        replaced: int | None = None
-        best: tuple[Cost, str, int] | None = None
-        found: AddReplica | RemoveReplica | None = None
+        costs = Costs(staying, Counter(node for one in ranges for node in one.heading_for or one.replicas))
+        kinds = [kind for kind in alike.values() if self._may_copy(kind, costs)]
+        balances = all(self.down.isdisjoint(one.replicas) for one in ranges)
+        # A repair does not wait for copies that only serve the balance.
+        while copies["repair"] < self.policy.max_copies:
+            balances &= copies["repair"] + copies["balance"] < self.policy.max_copies
+            cause = self._start_best_copy(kinds, costs, balances=balances)
+            if cause is None:
+                break
+            copies[cause] += 1
         for kind in kinds:
-            untouched = [one for one in kind if one.name not in self.touched]
-            if not untouched:
-                continue
-            one = min(untouched, key=attrgetter("name"))  # The first name wins a tie.
-            wanted = one.wanted
-            candidates = sorted(self.up - one.barred.union(one.replicas))
-            lost = [node for node in one.replicas if node not in costs.racks]
-            if self._lacks_quorum(one):
-                if lost:
-                    why = "its replicas cannot move, because too few of them are up"
-                    self.waiting += [f"{other.name}: {why}" for other in untouched]
-                continue
-            if not candidates and (lost or len(one.replicas) < wanted):
-                for other in untouched:
-                    found = found or self._shrink(other, lost)
-            for target in candidates:
-                for gone in [None] if len(one.replicas) < wanted else one.replicas:
-                    goal = (*_less(one.replicas, gone), target)
-                    order = costs.change(one.replicas, goal, wanted), one.name, target
-                    is_needed = order[0][:2] < NOTHING[:2]  # a replica is missing or must go
-                    if not is_needed and (one.preferred_leader is not None or not balances):
-                        continue
-                    if order[0] < NOTHING and (best is None or order < best):
-                        best, replaced = order, gone
-                        found = AddReplica(one.name, target, self._why_add(one, gone, target, costs))
-        return found, replaced
+            if kind and (need := self._need(kind[0], costs)):
+                if copies["repair"] < self.policy.max_copies:
+                    self._wait(
+                        kind, f"{need}, but no other node has room (disk space, limits.replicas_per_node)"
+                    )
+                else:
+                    self.queued += [one.name for one in kind]
 
-    def _shrink(self, one: RangeView, lost: list[int]) -> RemoveReplica | None:
-        """Handle a range for which no node is free: only a leaving node's replica is removed."""
-        for node in lost:
-            rest = _less(one.replicas, node)
-            if self._leaving(node) and node != one.leader and has_majority(rest, self.up):
-                return RemoveReplica(
-                    one.name, node, f"{self._why_not(node)}, and no other node can take its place"
-                )
-        if lost:
-            why = f"its replica on node {lost[0]} should go ({self._why_not(lost[0])}), but no other node can take it"
+    def _need(self, one: RangeView, costs: Costs) -> str:
+        """Return why the range's replicas have to change, or an empty string."""
+        for node in one.replicas:
+            if node not in costs.racks:
+                return f"its replica on node {node} should go ({self._why_not(node)})"
+        return (
+            f"it has {len(one.replicas)} of {one.wanted} replicas" if len(one.replicas) != one.wanted else ""
+        )
+
+    def _wait(self, ranges: Iterable[RangeView], reason: str) -> None:
+        self.waiting += [(one.name, reason) for one in ranges]
+
+    def _may_copy(self, kind: list[RangeView], costs: Costs) -> bool:
+        """Return whether these ranges can get a new replica. If not, remove what must go, or say why they wait."""
+        first, need = kind[0], self._need(kind[0], costs)
+        if self._lacks_quorum(first):
+            self._wait(kind if need else (), "its replicas cannot move, because too few of them are up")
+            return False
+        spare, has_surplus = self.up.difference(first.replicas), len(first.replicas) > first.wanted
+        if spare - first.barred and not has_surplus:
+            return True
+        # Without a replacement, only a leaving node gives up its replica.
+        if unwanted := first.replicas if has_surplus else tuple(filter(self._leaving, first.replicas)):
+            for one in kind:
+                self._remove_one(one, unwanted, need, costs)
+        elif need and spare:
+            awaited = self.down.intersection({*first.replicas, *first.barred})
+            until = f"; start or remove {node_names(awaited)}" if awaited else ""
+            self._wait(kind, f"{need}, but a log still lists {node_names(spare)} as a former voter{until}")
+        elif need:
+            self._wait(kind, f"{need}, but no other node can take it")
+        return False
+
+    def _remove_one(self, one: RangeView, unwanted: Sequence[int], need: str, costs: Costs) -> None:
+        """Remove the replica whose removal lowers the total cost most."""
+        if len(self.moves) - self.leader_moves >= self.policy.max_removals:
+            self.queued.append(one.name)
+            return
+        intact = one.current - self.down
+
+        def order(node: int) -> tuple[object, ...]:
+            cost = costs.change(one.replicas, _less(one.replicas, node), one.wanted)
+            is_low = node in self.nodes and self.nodes[node].is_disk_low
+            is_kept = bool(moves.removal_obstacle(one.replicas, node, intact))
+            return is_kept, cost[:3], node in intact, not is_low, cost, node == one.leader, node
+
+        node = min(unwanted, key=order)
+        if obstacle := moves.removal_obstacle(one.replicas, node, intact):
+            self._wait([one], f"{need}, but {obstacle}")
         else:
-            have = f"{len(one.replicas)} of {one.wanted}"
-            why = f"it has {have} replicas, and no node is free for one more"
-        self.waiting.append(f"{one.name}: {why}")
+            costs.held[node] -= 1
+            self._move(MoveReplicas(one.name, _less(one.replicas, node), "repair", need))
+
+    def _start_best_copy(self, kinds: list[list[RangeView]], costs: Costs, *, balances: bool) -> Cause | None:
+        """Decide on the new replica that lowers the total cost most, if there is one, and return its cause."""
+        choices = []
+        for kind in filter(None, kinds):
+            one = kind[0]
+            for target in self.up - one.barred.union(one.replicas):
+                is_low = self.nodes[target].is_disk_low
+                for gone in [None] if len(one.replicas) < one.wanted else one.replicas:
+                    cost = costs.change(one.replicas, (*_less(one.replicas, gone), target), one.wanted)
+                    is_needed = cost[:2] < NOTHING[:2]  # a replica is missing or must go
+                    if is_needed or (
+                        cost < NOTHING and balances and one.preferred_leader is None and not is_low
+                    ):
+                        choices.append(
+                            ((cost[:3], is_low, cost, one.name, target), is_needed, kind, gone, target)
+                        )
+        for _, is_needed, kind, gone, target in sorted(choices, key=itemgetter(0)):
+            has_room = self.room[target] > 0 and costs.held[target] < self.nodes[target].max_replicas
+            for one in kind if has_room else ():
+                if (size := self.size_of(one.name)) < self.room[target]:
+                    cause: Cause = "repair" if is_needed else "balance"
+                    goal = (*_less(one.replicas, gone), target)
+                    self._move(MoveReplicas(one.name, goal, cause, self._why_add(one, gone, target, costs)))
+                    kind.remove(one)
+                    self.room[target] -= size
+                    costs.held.update(goal)
+                    costs.held.subtract(one.replicas)
+                    return cause
         return None
 
     def _why_add(self, one: RangeView, gone: int | None, target: int, costs: Costs) -> str:
         if gone is None:
             return f"it has {len(one.replicas)} of {one.wanted} replicas"
         if gone not in costs.racks:
-            return f"in place of node {gone}: {self._why_not(gone)}"
+            return self._why_not(gone)
         racks = Counter(costs.racks[node] for node in one.replicas if node in costs.racks)
         crowd = racks[costs.racks[gone]]
         if crowd > racks[costs.racks[target]] + 1:
-            return f"in place of node {gone}: {crowd} replicas of it are in rack {self.nodes[gone].rack}"
-        counts = f"holds {costs.held[gone]} replicas; node {target} holds {costs.held[target]}"
-        return f"in place of node {gone}, which {counts}"
+            return f"{crowd} of its replicas are in rack {self.nodes[gone].rack}"
+        return f"node {gone} holds {costs.held[gone]} replicas, node {target} holds {costs.held[target]}"
 
 
 class _ShardDecision(_Decision):

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, Literal
 from uuid import UUID
 
 import msgspec
 
 from broker.config.topic_names import SHARDS_TOPIC
-from broker.metadata.cluster_view import range_name
+from broker.metadata.cluster_view import NO_NODE, range_name
 from raftish.core import membership
 from raftish.core.membership import Membership
 from txn import keys
@@ -20,12 +20,45 @@ FIRST_GROUP: Final = 16
 """The lowest Raft group id of a range. Lower ids are reserved, for example for the metadata group."""
 
 
+Cause = Literal["balance", "repair", "merge", "reassignment"]
+"""Why a range should change. Placement decides the first two, and clients request the others."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReplicaSet:
+    """Where a range lives. The fields are those of `RangeRecord`."""
+
+    replicas: tuple[int, ...]
+    factor: int
+    assigned: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Desired:
+    """Partitions `first` to `last` should be one range on `target`. See docs/raft.md, "The reconciler"."""
+
+    cause: Cause
+    first: int
+    last: int
+    target: ReplicaSet
+    reason: str = ""
+    """Placement's explanation, for operators."""
+    original: ReplicaSet | None = None
+    """Where the cancellation of a reassignment leads."""
+    parents: tuple[int, ...] = ()
+    """The Raft groups of a merge, in partition order. Each has this same `Desired`."""
+
+    @property
+    def is_requested(self) -> bool:
+        return self.cause in ("merge", "reassignment")
+
+
 @dataclass(frozen=True, slots=True)
 class RangeRecord:
     """A range: partitions `first` to `last` of a topic, replicated by one Raft group.
 
     `replicas` are the group's voters as of the last completed move. In a new range the first of them campaigns first.
-    See `moves` and `succession` for the changes.
+    Requests and placement change `desired`. `next_step` derives all other changes from it.
     """
 
     topic: str
@@ -38,6 +71,8 @@ class RangeRecord:
     """The group's initial members. Empty until the first replica move."""
     target: tuple[int, ...] = ()
     """The members that a running move aims for. Empty if no move is running."""
+    moved_node: int = NO_NODE
+    """While there is a `target`: the one node that the move adds or removes."""
     step: int = 0
     """Incremented for each new target."""
     left: tuple[int, ...] = ()
@@ -61,6 +96,10 @@ class RangeRecord:
     """A client chose the replicas. They are not moved for balance, and the first one is the preferred leader."""
     start_offsets: tuple[int, ...] = ()
     """For a range of a restored topic, the offset at which each partition's log begins. Empty if all begin at 0."""
+    desired: tuple[Desired, ...] = ()
+    """The layout that the range has yet to reach. Only reassignments come in numbers, in partition order."""
+    failed_merge: str = ""
+    """Why the range's last merge was given up."""
 
     @classmethod
     def of(cls, value: Any) -> RangeRecord:
@@ -90,7 +129,22 @@ class RangeRecord:
     @property
     def holders(self) -> frozenset[int]:
         """The nodes that have a replica or are being given one."""
-        return frozenset(self.replicas + self.target) if not self.lost else frozenset()
+        if self.lost:
+            return frozenset()
+        return frozenset((*self.replicas, self.moved_node) if self.target else self.replicas)
+
+    @property
+    def replica_set(self) -> ReplicaSet:
+        return ReplicaSet(self.replicas, self.factor, self.assigned)
+
+    @property
+    def merge(self) -> Desired | None:
+        """The merge for which the range's replicas are being gathered."""
+        return self.desired[0] if self.desired and self.desired[0].cause == "merge" else None
+
+    @property
+    def reassignments(self) -> tuple[Desired, ...]:
+        return tuple(one for one in self.desired if one.cause == "reassignment")
 
     @property
     def founders(self) -> tuple[int, ...]:
@@ -128,8 +182,15 @@ def stored_range(store: MetaStore, group: int) -> RangeRecord | None:
 
 
 def stored_ranges(store: MetaStore, groups: Iterable[tuple[int, int]]) -> dict[int, RangeRecord]:
-    """Return the `stored_range` of each of a topic's `groups` that still has one, in partition order."""
-    return {group: record for group, _ in groups if (record := stored_range(store, group)) is not None}
+    """Return the latest records of a topic's `groups` in partition order, with children in place of retired ones."""
+    found: dict[int, RangeRecord] = {}
+    for group, _ in groups:
+        record = stored_range(store, group)
+        if record is not None and record.retired:
+            found |= stored_ranges(store, ((child, last) for child, _, last in record.becomes))
+        elif record is not None:
+            found[group] = record
+    return found
 
 
 def put_range(group: int, record: RangeRecord) -> Put:

@@ -45,7 +45,7 @@ def same_members(records: Collection[RangeRecord]) -> bool:
 def requested(record: RangeRecord, children: Sequence[tuple[int, int, int]]) -> RangeRecord:
     """Return the record with its planned children. The leader ends the log when it sees this record."""
     assert is_at_rest(record)
-    return replace(record, becomes=tuple(children))
+    return replace(record, becomes=tuple(children), desired=record.reassignments)
 
 
 def has_ended(record: RangeRecord, led: LeaderStatus | None) -> bool:
@@ -109,6 +109,12 @@ def succeeded(
             base_term=base_term,
             loss_terms=_inherited([(parents[group], leader_statuses[group]) for group in mine], first, last),
             assigned=assigned,
+            desired=tuple(
+                replace(one, first=max(one.first, first), last=min(one.last, last))
+                for group in mine
+                for one in parents[group].reassignments
+                if one.first <= last and first <= one.last
+            ),
         )
     return retired, children
 

@@ -47,6 +47,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """The sender is stopping and has transferred what leaderships it could. Metadata must no longer list it."""
     max_replicas: int | None = None
     """The sender's `limits.replicas_per_node`, which depends on its open-file limit."""
+    disk_room: tuple[int, bool] | None = None
+    """`DiskGuard.room`, for placement."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

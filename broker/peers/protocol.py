@@ -24,8 +24,6 @@ CODEC: Final = MessageCodec(
         ranges.AllLeaders,
         ranges.LeaderChanges,
         ranges.TransferLeadership,
-        ranges.MembershipQuery,
-        ranges.NotAMember,
         ranges.ReplicaDropped,
         ranges.AdvanceLogStarts,
         ranges.CheckManifestRequest,

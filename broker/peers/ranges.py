@@ -35,6 +35,10 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
     """A split or merge has ended the range's log."""
     loss_term: int = 0
     """For a retired range, the leader's `Raft.loss_term`. It covers every write that the range has lost."""
+    responding: tuple[int, ...] = ()
+    """The voters and learners that respond to the leader."""
+    intact: tuple[int, ...] = ()
+    """Those of `responding` that have caught up. See `Leadership.intact`."""
 
 
 class AllLeaders(PeerMessage, frozen=True, tag=20):
@@ -58,19 +62,6 @@ class TransferLeadership(PeerMessage, frozen=True, tag=22):
 
     group: int
     target: int
-
-
-class MembershipQuery(PeerMessage, frozen=True, tag=23):
-    """A replica that the metadata no longer lists, to its leader, periodically: am I still in the Raft group?"""
-
-    group: int
-
-
-class NotAMember(PeerMessage, frozen=True, tag=24):
-    """The leader of `term` to a replica that sent `MembershipQuery`: your removal is committed."""
-
-    group: int
-    term: int
 
 
 class ReplicaDropped(PeerMessage, frozen=True, tag=25):

@@ -45,6 +45,8 @@ class HostedReplica:
         self.record = record
         self.lsn = 0
         """The metadata index of `record`."""
+        self.confirmed_step = (0, 0)
+        """(term, `RangeRecord.step`) of the last move after which a barrier has confirmed this node as the leader."""
         self.stage = Stage.MAKING
         self.range: RangeGroup | None = None
         self.replica_waiters: ReplicaWaiters | None = None

@@ -3,28 +3,47 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from broker.metadata.leaders import Leaders
-from broker.peers.ranges import AllLeaders, LeaderChanges, TransferLeadership
+from broker.peers.ranges import AllLeaders, LeaderChanges, LeaderStatus, TransferLeadership
 from broker.replicas.changes import NodeChanges
-from broker.replicas.leadership_transfer import POLL_MS, best_target, transfer_leadership
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.view import RangesView
-from raftish.core.raft import Role
+from raftish.core.membership import ChangeRefused
+from raftish.core.raft import NotLeader, NotNow, Role
+from raftish.host.group import Group, GroupFailed
 from raftish.host.host import Host
 from raftish.net.rpc import RpcEndpoint
-from raftish.tasks import TimedOut, completion, gather, sleep, timeout
+from raftish.tasks import TaskScope, TimedOut, completion, gather, sleep, timeout
 from storage.io.clock import Paced, Scheduler
 
+log = logging.getLogger("sealog")
+
+POLL_MS: Final = 20
 STOP_TIMEOUT_MS: Final = 5_000
 """How long a stopping node tries to transfer its leaderships. A group that it still leads then needs an election."""
 
 ANNOUNCE_MS: Final = 10
 """The minimum interval between `LeaderChanges` messages, so that many new ranges share one message."""
+GROUPS_PER_ANNOUNCEMENT: Final = 500
+
+
+def best_target(group: Group, excluded: Collection[int] = ()) -> int | None:
+    """Return the voter outside `excluded` with the longest log, or None if there is none or this node does not lead."""
+    leadership, voters = group.raft.leadership, group.raft.membership.voters
+    if leadership is None:
+        return None
+    others = [
+        (progress.match, node)
+        for node, progress in leadership.progress.items()
+        if node in voters and node not in excluded
+    ]
+    return max(others)[1] if others else None
 
 
 class Leaderships:
@@ -49,9 +68,11 @@ class Leaderships:
         self._stop_deadline_ms: int | None = None
         self._full_nodes = view.members.directory.disk_full
         self._changes = changes
-        self._announced: dict[int, tuple[Any, ...]] = {}
+        self._announced: dict[int, LeaderStatus] = {}
         """The status last announced for each group that this node leads."""
         self._changed: set[int] = set()
+        self._active = replica_manager.changes.reader() if view.has_peers else list[int]
+        self._tasks = TaskScope()
         self._announcements = Paced(scheduler, ANNOUNCE_MS, self._announce)
         rpc.on(AllLeaders, self._on_all_leaders)
         rpc.on(LeaderChanges, self._on_leader_changes)
@@ -62,22 +83,30 @@ class Leaderships:
         self._changed.update(groups)
         self._announcements.wake()
 
+    def on_tick(self) -> None:
+        """Keep the reports fresh, because the controller decides by them. Idle ranges cost nothing."""
+        if led := self._announced.keys() & self._active():
+            self.changed(led)
+        # A node that has lost its data cannot withdraw the reports of its former self.
+        for node in sorted(self._view.members.directory.awaiting_metadata):
+            self._reported(self._leaders.apply_all(node, {}))
+
     def _announce(self) -> None:
         leaders, ended = {}, []
-        for group in sorted(self._changed):
+        for group in sorted(self._changed)[:GROUPS_PER_ANNOUNCEMENT]:
+            self._changed.remove(group)
             hosted = self._replica_manager.hosted.get(group)
             if hosted is None or not self._replica_manager.leads(hosted):
                 if self._announced.pop(group, None) is not None:
                     ended.append(group)
                 continue
             led = self._view.led(hosted)
-            state = led.voters, led.learners, led.step, led.all_have_replica, led.is_retired
-            summary = hosted.leader_since_monotonic_ms, *state
-            if self._announced.get(group) != summary:
-                self._announced[group] = summary
-                leaders[group] = led
-        self._changed.clear()
+            if self._announced.get(group) != led:
+                self._announced[group] = leaders[group] = led
+        if self._changed:
+            self._announcements.wake()
         if leaders or ended:
+            self._changes.wake()
             for node in self._other_members():
                 self._rpc.send(node, LeaderChanges(leaders, tuple(ended)))
 
@@ -103,7 +132,6 @@ class Leaderships:
             self._changes.wake()
 
     def _on_transfer_request(self, peer: int, message: TransferLeadership) -> None:
-        # The controller balances leaders without regard to disk space, and asks again later.
         if message.group == METADATA_GROUP or message.target not in self._full_nodes:
             self.transfer_leadership(message.group, message.target)
 
@@ -126,26 +154,40 @@ class Leaderships:
             target: The new leader, or None for the voter with the longest log.
             done: Called when the attempt is over, whether or not it succeeded.
         """
+        self._tasks.spawn(self._transfer(number, target)).add_done_callback(lambda _: done())
+
+    async def _transfer(self, number: int, target: int | None) -> None:
         group = self._groups.get(number)
-        if group is not None and number == METADATA_GROUP:
-            transfer_leadership(group, target, self._scheduler, done)
-            return
         hosted, held = self._replica_manager.hosted.get(number), self._replica_manager.handed_over
         range_ = hosted.range if hosted is not None else None
-        if group is None or range_ is None or not range_.leads or number in held:
-            done()
-            return
-
-        def over() -> None:
+        if group is not None and number == METADATA_GROUP:
+            await self._transfer_in_raft(group, target)
+        elif group is not None and range_ is not None and range_.leads and number not in held:
+            # Raft takes no proposals during a transfer, so Produce requests wait instead of failing.
+            held.add(number)
+            range_.replica.hold()
+            await self._transfer_in_raft(group, target)
             held.discard(number)
             if range_.is_held:
                 range_.replica.resume()
-            done()
 
-        # Raft takes no proposals during a transfer, so Produce requests wait instead of failing.
-        held.add(number)
-        range_.replica.hold()
-        transfer_leadership(group, target, self._scheduler, over)
+    async def _transfer_in_raft(self, group: Group, target: int | None) -> None:
+        target, leadership = best_target(group) if target is None else target, group.raft.leadership
+        if target is None or leadership is None:
+            return
+        try:
+            group.transfer(target)
+        except (NotLeader, NotNow, GroupFailed, ChangeRefused) as error:
+            log.info(
+                "cannot transfer the leadership of Raft group %d to node %d: %s", group.number, target, error
+            )
+            return
+        while (
+            group.failure is None
+            and group.raft.leadership is leadership
+            and leadership.transfer_target is not None
+        ):
+            await sleep(self._scheduler, POLL_MS)
 
     async def transfer_all_leaderships(self) -> None:
         """Transfer all leaderships because this node is stopping.

@@ -6,7 +6,7 @@ old metadata, so each slot stores the index from which records count for it; an 
 replica.
 
 Replicas are opened one per event-loop iteration. A replica whose record no longer lists this node keeps running until
-`ReplicaReassigner` calls `depart`.
+`RangeMembership` calls `depart`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Final
 
 from broker.metadata.fatal import Fatal
-from broker.metadata.moves import may_hold
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
 from broker.replicas.changes import RangeChanges
 from broker.replicas.hosted import HostedReplica, HostedReplicas, Stage
@@ -239,7 +238,7 @@ class ReplicaManager:
             is_confirmed_alone = self._has_passed_barrier and 1 in (len(record.replicas), len(record.goal))
             is_listed = self._node_id in record.replicas
             group.set_candidacy(
-                may_campaign=(is_listed or may_hold(record, self._node_id)) and not self._is_stopping,
+                may_campaign=(is_listed or self._node_id in record.holders) and not self._is_stopping,
                 required_peers=None if is_listed else frozenset(record.replicas),
                 may_lead_alone=self._has_only_copy or is_confirmed_alone,
             )
@@ -491,12 +490,6 @@ class ReplicaManager:
             if group in self.hosted and self.hosted[group].is_faulty
         }
         return [self.hosted[group] for group in sorted(self._faulty)]
-
-    def last_term(self, hosted: HostedReplica) -> int:
-        """Return the term of the replica's last entry. If its log is not usable, return its current term instead."""
-        if hosted.stage is Stage.HERE and hosted.range is not None and hosted.range.group is not None:
-            return hosted.range.group.raft.log.last_term or 0
-        return self._hard_states.state(hosted.number).term
 
     def stored_term(self, group: int) -> int:
         """Return the term in a range's hard state, which is known before its replica is open. 0 if there is none."""

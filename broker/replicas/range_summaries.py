@@ -26,6 +26,8 @@ class RangeSummary(NamedTuple):
     status: RangeStatus
     leader: LeaderStatus | None
     """What this node tells others about the range's leader."""
+    report: LeaderStatus | None
+    """`RangesView.leader_status`: unlike `leader`, it owes nothing to a follower on this node."""
 
 
 class RangeSummaries:
@@ -50,7 +52,8 @@ class RangeSummaries:
         self._statuses: list[RangeStatus] | None = None
         self._degraded: dict[int, RangeStatus] = {}
         self._views: dict[int, RangeView] = {}
-        self._published_views: dict[int, RangeView] | None = None
+        self.version = 0
+        """Rises when a query finds that a record or a leader's report has changed."""
 
     def statuses(self) -> list[RangeStatus]:
         """Return the ranges that are not retired, in the order of their ids. Do not modify the list."""
@@ -68,11 +71,9 @@ class RangeSummaries:
         return [self._degraded[group] for group in sorted(self._degraded)]
 
     def for_placement(self) -> Mapping[int, RangeView]:
-        """Return the ranges that are neither retired nor lost, by id. It is the same object until one changes."""
+        """Return the ranges that are neither retired nor lost, by id. Later queries change the mapping."""
         self._refresh()
-        if self._published_views is None:
-            self._published_views = {group: self._views[group] for group in sorted(self._views)}
-        return self._published_views
+        return self._views
 
     def usage(self) -> Usage:
         """Return how many ranges of topics each node holds and leads. A leaderless one counts for its first replica."""
@@ -130,18 +131,14 @@ class RangeSummaries:
         else:
             self._summaries[group] = new
         self._degraded.pop(group, None)
-        view = None
-        if new is not None and not new.record.retired:
-            if _is_degraded(new.status):
-                self._degraded[group] = new.status
-            if not new.record.lost:
-                view = new.status.for_placement()
-        if view != self._views.get(group):
-            self._published_views = None
-            if view is None:
-                del self._views[group]
+        if new is not None and not new.record.retired and _is_degraded(new.status):
+            self._degraded[group] = new.status
+        if old is None or new is None or (old.record, old.report) != (new.record, new.report):
+            self.version += 1
+            if new is None or new.record.retired or new.record.lost:
+                self._views.pop(group, None)
             else:
-                self._views[group] = view
+                self._views[group] = RangeView.of(new.record, new.report)
 
 
 def _is_degraded(status: RangeStatus) -> bool:

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from broker.metadata.records import RangeRecord
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.reassignment import ReplicaReassigner
+from broker.replicas.range_membership import RangeMembership
 from broker.replicas.topics import RangeTopics
 from txn import keys
 from txn.store import Change, Event, MetaStore
@@ -24,18 +24,18 @@ class RecordEvents(Protocol):
 
 
 class RecordWatch:
-    """Passes committed `/topic/` and `/range/` changes to this node's topics, replica manager and reassigner."""
+    """Passes committed `/topic/` and `/range/` changes to this node's topics and replicas."""
 
     def __init__(
         self,
         topics: RangeTopics,
         replica_manager: ReplicaManager,
-        reassigner: ReplicaReassigner,
+        range_membership: RangeMembership,
         events: RecordEvents,
     ) -> None:
         self._topics = topics
         self._replica_manager = replica_manager
-        self._reassigner = reassigner
+        self._range_membership = range_membership
         self._events = events
 
     def watch(self, view: MetaStore) -> None:
@@ -69,7 +69,7 @@ class RecordWatch:
             self._events.on_range_deleted(group)
         else:
             self._replica_manager.on_record(group, record, lsn)
-            self._reassigner.touch(group)
+            self._range_membership.touch(group)
 
     def _settle(self) -> None:
         self._topics.settle()

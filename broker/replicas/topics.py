@@ -110,8 +110,8 @@ class RangeTopics:
         self._groups: dict[Partition, int] = {}
         self.changing: set[int] = set()
         """The ranges that are being split or merged, until their records are deleted."""
-        self.moving: set[int] = set()
-        """The ranges whose records have a replica move in progress, or list former replicas."""
+        self.unfinished: set[int] = set()
+        """The ranges whose records have a desired layout, a move, a split or merge, or former replicas."""
         self._by_range_count: defaultdict[int, set[str]] = defaultdict(set)
         self._touched: set[str] = set()
 
@@ -200,7 +200,7 @@ class RangeTopics:
     def range_is(self, group: int, record: RangeRecord | None) -> None:
         before = self.ranges.pop(group, None)
         self.changing.discard(group)
-        self.moving.discard(group)
+        self.unfinished.discard(group)
         if before is not None:
             self._ranges_of[before.topic].discard(group)
             self._touched.add(before.topic)
@@ -210,8 +210,8 @@ class RangeTopics:
             self._touched.add(record.topic)
             if record.becomes:
                 self.changing.add(group)
-            if record.target or record.left:
-                self.moving.add(group)
+            if record.desired or record.target or record.becomes or record.left:
+                self.unfinished.add(group)
 
     def settle(self) -> None:
         """Rebuild the topics whose records changed."""

@@ -76,6 +76,7 @@ class RangesView:
         self.sequence_gaps = SequenceGaps(has_peers=self.has_peers)
         self._clock = clock
         self._topics = topics
+        self.group_of = topics.group_of
         self._replica_manager = replica_manager
         self._leaders = leaders
         self.is_failing_over = host.is_failing_over
@@ -313,6 +314,7 @@ class RangesView:
         if record is None:
             return None
         known, led, joined = self.of_group(group), self.leader_status(group), self._joined(group)
+        report = led
         if known.leader == NO_NODE:
             led = None
         elif led is None or (led.leader, led.term) != (known.leader, known.epoch):
@@ -324,23 +326,19 @@ class RangesView:
             known.epoch,
             tuple(sorted({*(led.learners if led else ()), *record.target}.difference(known.replicas))),
             self._lag(joined) if joined is not None and known.leader == self.node_id else {},
-            led.since_ms if led else 0,
             wanted=record.factor,
-            barred=frozenset(record.left),
-            is_moving=bool(record.target or record.becomes),
             out_of_sync=frozenset(known.replicas).difference(known.in_sync),
-            preferred_leader=record.replicas[0] if record.assigned else None,
-            shards=record.last - record.first + 1 if record.holds_shards else 0,
-            joining=tuple(node for node in record.target if node not in record.replicas),
         )
-        return RangeSummary(record, status, led)
+        return RangeSummary(record, status, led, report)
 
     def leader_status(self, group: int) -> LeaderStatus | None:
         """Return the latest status from the range's leader, which may be this node."""
         hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and hosted.range is not None and hosted.range.leads:
             return self.led(hosted)
-        return self._leaders.get(group)
+        report = self._leaders.get(group)
+        # Peers may still repeat what this node reported in an earlier term.
+        return report if report is not None and report.leader != self.node_id else None
 
     def led(self, hosted: HostedReplica) -> LeaderStatus:
         """Return the status of a range that this node leads."""
@@ -355,7 +353,12 @@ class RangesView:
             all_have_replica = all(one.match for one in progress.values())
             behind = {node for node, one in progress.items() if one.match < raft.memberships.index}
             all_have_membership = not behind
-            if moves.is_done(record.goal, raft.membership) and behind <= set(record.replicas):
+            is_confirmed = not record.target or hosted.confirmed_step == (raft.term, record.step)
+            if (
+                is_confirmed
+                and moves.is_done(record.goal, raft.membership)
+                and behind <= set(record.replicas)
+            ):
                 step = record.step
         return LeaderStatus(
             self.node_id,
@@ -369,6 +372,8 @@ class RangesView:
             all_have_replica,
             replica.is_retired,
             raft.loss_term if replica.is_retired else 0,
+            tuple(sorted(raft.leadership.responding())) if raft.leadership is not None else (),
+            tuple(sorted(raft.leadership.intact())) if raft.leadership is not None else (),
         )
 
     def _in_sync(self, group: Group) -> tuple[int, ...]:
@@ -418,7 +423,6 @@ class RangesView:
                 raft.term,
                 tuple(sorted(raft.membership.learners)),
                 self._lag(metadata),
-                is_fixed=True,
                 out_of_sync=self._out_of_sync(metadata),
             )
         ]

@@ -152,6 +152,16 @@ class Leadership:
             if node == self.transfer_target:
                 self.transfer_target = None
 
+    def responding(self) -> set[int]:
+        """Return this leader and the members that have responded recently."""
+        now_ms = self._raft.now_ms
+        return {self._id, *(node for node, one in self.progress.items() if one.is_responsive(now_ms))}
+
+    def intact(self, index: int = 0) -> set[int]:
+        """Return those of `responding` that have caught up with this leader, and have flushed the log up to `index`."""
+        behind = {node for node, one in self.progress.items() if one.match < max(index, one.caught_up_index)}
+        return self.responding() - behind
+
     def forget_progress(self, node: int) -> None:
         """Stop counting what `node` has acknowledged, because it has lost its log."""
         if node in self.progress:

@@ -30,6 +30,8 @@ class Progress:
         self.match = 0
         """The follower's log matches and is durable up to this index."""
         self.next = next_index
+        self.caught_up_index = max(1, next_index - 1)
+        """Where the log ended when the leader began to track the follower, or learned that it had lost its log."""
         self.last_contact_ms = now_ms
         self.is_quiescent = False
         """The follower gets no heartbeats of this group. Those of its node show that it is alive."""

@@ -20,11 +20,21 @@ logger = logging.getLogger("sealog")
 CHECK_INTERVAL_MS: Final = 500
 PROBE_NAME: Final = "disk-probe"
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
+LOW_FRACTION: Final = 0.1
+LOW_MAX_BYTES: Final = 10 << 30
+"""Ten percent of a large disk is plenty, so a disk is low only if it also has less room than this."""
+UNKNOWN_ROOM: Final = 1 << 62
 
 
 def effective_reserve(total_bytes: int, reserve_bytes: int) -> int:
     """Return the space that stays free on a file system of this size, given `disk_reserve_bytes`."""
     return min(reserve_bytes, total_bytes // 10)
+
+
+def is_low(total_bytes: int, free_bytes: int, reserve_bytes: int) -> bool:
+    """Return whether the free space is approaching the reserve, at which writes stop."""
+    margin = min(total_bytes * LOW_FRACTION, LOW_MAX_BYTES)
+    return 0 <= free_bytes < effective_reserve(total_bytes, reserve_bytes) + margin
 
 
 def check_space(disk: Disk, size_bytes: int, reserve_bytes: int, *, use_half: bool = False) -> None:
@@ -62,6 +72,18 @@ class DiskGuard:
         self._is_closed = True
         if self._timer is not None:
             self._timer.cancel()
+
+    def room(self) -> tuple[int, bool]:
+        """Return the free bytes above the reserve, rounded down so that they seldom change, and `is_low`."""
+        try:
+            total_bytes, free_bytes = self._disk.space()
+        except OSError:
+            return 0, True
+        if self.is_full or not total_bytes:
+            return 0 if self.is_full else UNKNOWN_ROOM, self.is_full
+        room = max(0, free_bytes - effective_reserve(total_bytes, self._reserve_bytes))
+        shift = max(0, room.bit_length() - 4)
+        return room >> shift << shift, is_low(total_bytes, free_bytes, self._reserve_bytes)
 
     def grow(
         self,

@@ -97,6 +97,23 @@ class Range(Struct, frozen=True, kw_only=True):
     """The replication factor, or None if the group has no fixed one, like the metadata group."""
 
 
+class LayoutChange(Struct, frozen=True):
+    """An unfinished change of a range or a node.
+
+    Attributes:
+        subject: The name of the range, or "node N" if `is_of_node`. The other fields name no topic.
+        status: What is being done, or what the change is waiting for.
+    """
+
+    subject: str
+    goal: str
+    status: str
+    is_of_node: bool = False
+
+    def __str__(self) -> str:
+        return f"{self.subject}: {self.goal}: {self.status}"
+
+
 class Response(Answer, frozen=True, kw_only=True):
     """The response to every SEALOG_CLUSTER request.
 

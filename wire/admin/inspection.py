@@ -10,7 +10,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from wire.admin.cluster import Node, Range
+from wire.admin.cluster import LayoutChange, Node, Range
 from wire.admin.private_answer import Answer
 
 Offset = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -95,6 +95,8 @@ class NodeStatus(Struct, frozen=True, kw_only=True):
     throughput: tuple[Throughput, ...]
     last_backup_ms: int | None = None
     """When the newest complete backup began."""
+    changes: tuple[LayoutChange, ...] = ()
+    """Only the controller reports them."""
 
 
 class Sink(Struct, frozen=True, kw_only=True):

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 
 from broker.api.admin.cluster_changes import check_add, check_remove
 from broker.api.admin.hidden_names import shown_range
 from broker.controller.controller import Controller
 from broker.health.probe import default_records, describe_nodes, describe_range, nodes_on_listener
-from broker.metadata import node_registry
 from broker.metadata.cluster_view import RangeStatus
 from broker.metadata.node_registry import Event, NodeRecord, NodeRegistry, NodeState
-from broker.metadata.placement import Policy
-from broker.metadata.placement_forecast import forecast
 from broker.net.call import Call
 from broker.replicas.view import RangesView
 from txn.store import Conflict, StoreFailed
@@ -62,7 +60,7 @@ def _change(
     notes = _notes(registry, view, request) if changed is not before else ()
     # The plan for a new node shows what will happen once it has joined.
     planned = replace(changed, state=NodeState.UP.value) if event == "add" else changed
-    plan = (*notes, *_plan(node, _shown_ranges(node, call), registry.all() | {request.node: planned}))
+    plan = (*notes, *_plan(node, call, registry.all() | {request.node: planned}))
     if request.dry_run or changed is before:
         call.answer_private(messages.Response(plan=plan))
         return
@@ -98,12 +96,15 @@ def _shown_ranges(node: Controller, call: Call) -> Sequence[RangeStatus]:
     return [replace(one, name=shown_range(one.name, call.visibility, node)) for one in ranges]
 
 
-def _plan(node: Controller, statuses: Sequence[RangeStatus], nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
-    """Describe the next steps that placement would take with these nodes."""
-    view, ranges = node.cluster, [one.for_placement() for one in statuses]
-    return tuple(
-        forecast(node_registry.views(nodes, view.down_nodes()), ranges, Policy(), node.scheduler.now_ms())
-    )
+def _plan(node: Controller, call: Call, nodes: dict[int, NodeRecord]) -> tuple[str, ...]:
+    """Describe the running changes, and those that placement would add with these nodes."""
+    plan, shown = node.placement.forecast(nodes), partial(shown_range, visibility=call.visibility, node=node)
+    lines = [f"{shown(one.subject)}: {one.goal}: {one.status}" for one in node.range_changes()]
+    lines += [f"{shown(move.range)}: {move}" for move in plan.moves]
+    lines += [f"waiting: {shown(name)}: {reason}" for name, reason in plan.waiting]
+    if plan.queued:
+        lines.append(f"more moves follow: {len(plan.queued)}")
+    return tuple(lines) or ("nothing to move: every range is where it should be",)
 
 
 def _status(node: Controller, view: RangesView, call: Call) -> messages.Response:
@@ -116,5 +117,5 @@ def _status(node: Controller, view: RangesView, call: Call) -> messages.Response
         controller=view.controller(),
         nodes=nodes_on_listener(describe_nodes(view, registry), view, listener),
         ranges=tuple(describe_range(one) for one in ranges),
-        plan=_plan(node, ranges, nodes),
+        plan=_plan(node, call, nodes),
     )

@@ -44,7 +44,7 @@ def handle(node: Controller, call: Call, request: ElectLeadersRequest) -> Steps[
         named = [(topic.name, range(len(topic.partitions))) for topic in node.topics]
     else:
         named = [(one.topic, one.partitions) for one in request.topic_partitions]
-    eligible = node.partition_placement.eligible_nodes().difference(node.cluster.down_nodes())
+    eligible = node.layouts.eligible_nodes().difference(node.cluster.down_nodes())
     results: Results = {}
     transfers: dict[Partition, int] = {}
     for name, indexes in named:
@@ -108,11 +108,15 @@ def _transfer(node: Controller, transfers: dict[Partition, int], deadline_ms: fl
     """Request the transfers until the deadline, and remove those that have happened from `transfers`."""
     while True:
         requested = 0
+        asked: set[int] = set()
         for partition, target in list(transfers.items()):
             if node.cluster.leadership(partition).leader == target:
                 del transfers[partition]
             elif requested < MAX_TRANSFERRING:
-                node.partition_placement.transfer_leadership(partition, target)
+                group = node.cluster.group_of(partition)
+                if group is not None and group not in asked:
+                    asked.add(group)
+                    node.placement.transfer_leadership(group, target)
                 requested += 1
             yield _PARTITION_COST_US
         if not transfers or node.scheduler.monotonic_ms() >= deadline_ms:

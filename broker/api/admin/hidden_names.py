@@ -77,6 +77,10 @@ def shown_status(status: NodeStatus, visibility: Visibility, node: NodeOrControl
         status,
         ranges=tuple(replace(one, name=shown_range(one.name, visibility, node)) for one in status.ranges),
         problems=tuple(map(shown_problem, status.problems)),
+        changes=tuple(
+            one if one.is_of_node else replace(one, subject=shown_range(one.subject, visibility, node))
+            for one in status.changes
+        ),
     )
 
 

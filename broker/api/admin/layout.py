@@ -52,7 +52,7 @@ def _replicate(node: Controller, call: Call, topic: ReplicatedTopic, factor: int
     except KafkaError as refused:
         done(refused)
     else:
-        node.partition_placement.set_replication_factor(topic, factor, done)
+        node.layouts.set_replication_factor(topic, factor, done)
 
 
 def _describe(node: Controller, topic: ReplicatedTopic) -> messages.Response:

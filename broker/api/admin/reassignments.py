@@ -12,7 +12,7 @@ from typing import Any, Final
 from broker.api.waits import result_of
 from broker.controller.controller import Controller
 from broker.metadata.assignment import replica_list_problem
-from broker.metadata.reassignments import Progress
+from broker.metadata.desired import Progress
 from broker.net.call import Call, Fields, Steps, error_fields, once_each, stepwise
 from broker.replicas.topics import ReplicatedTopic
 from wire.errors import ErrorCode, KafkaError
@@ -60,8 +60,8 @@ def _alter_topic(
     if topic is None:
         unknown = KafkaError(ErrorCode.unknown_topic_or_partition, "the topic does not exist")
         return dict.fromkeys(targets, unknown)
-    pending = _by_partition(node.partition_placement.reassignments(topic))
-    eligible = node.partition_placement.eligible_nodes()
+    pending = _by_partition(node.layouts.reassignments(topic))
+    eligible = node.layouts.eligible_nodes()
     yield _TOPIC_COST_US
     errors, accepted = {}, {}
     for index, replicas in targets.items():
@@ -73,7 +73,7 @@ def _alter_topic(
         yield _PARTITION_COST_US + len(replicas or ()) // 10
     if not accepted:
         return errors
-    error = yield from result_of(partial(node.partition_placement.reassign, topic, accepted))
+    error = yield from result_of(partial(node.layouts.reassign, topic, accepted))
     return errors if error is None else errors | dict.fromkeys(accepted, error)
 
 
@@ -116,7 +116,7 @@ def list_pending(node: Controller, call: Call, request: ListPartitionReassignmen
 
     def describe(name: str, indexes: Collection[int] | None) -> Any:
         topic = node.topics.get(name) if call.visibility.topic(name) else None
-        pending = _by_partition(node.partition_placement.reassignments(topic)) if topic is not None else {}
+        pending = _by_partition(node.layouts.reassignments(topic)) if topic is not None else {}
         call.meter.spent_us += _TOPIC_COST_US if pending else 5
         listed = sorted(pending if indexes is None else pending.keys() & indexes)
         if not listed:

@@ -94,6 +94,13 @@ const nodes = (cluster) =>
     ["Uptime", (node) => duration(node.started_ms && cluster.now_ms - node.started_ms), "number"],
   ], cluster.nodes);
 
+const changes = (cluster) =>
+  table([
+    ["Range or node", (one) => h("strong", {}, one.subject)],
+    ["Goal", (one) => one.goal],
+    ["Status", (one) => one.status],
+  ], cluster.changes);
+
 export const overviewPage = {
   title: () => "Overview",
   load: () => get("cluster"),
@@ -118,6 +125,7 @@ export const overviewPage = {
         chart("Throughput", cluster.throughput, [["bytes_in", "In", "accent"], ["bytes_out", "Out", "second"]], bytes),
         chart("Transactions", cluster.throughput, [["commits", "Commits", "good"], ["aborts", "Aborts", "critical"]], compact)),
       ready === cluster.nodes.length && card("Nodes", null, nodes(cluster)),
+      cluster.changes.length > 0 && card("Unfinished changes", null, changes(cluster)),
     ];
   },
 };

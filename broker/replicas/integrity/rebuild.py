@@ -11,6 +11,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
+from broker.metadata.moves import removal_obstacle
 from broker.metadata.records import RangeRecord
 from broker.peers.transfer import ReplicaState, ReplicaStatesRequest, ReplicaStatesResponse
 from broker.replicas.manager import ReplicaManager
@@ -207,7 +208,9 @@ class RebuildDriver:
         """Return whether all other replicas of a range are up, complete, and not known to be damaged."""
         others = self._others(record)
         states = (await self._collect({number: others}, is_rebuilding=False))[number]
-        return others == {node for node, one in states.items() if one.last_entry and not one.is_damaged}
+        intact = {node for node, one in states.items() if one.last_entry and not one.is_damaged}
+        # The rebuild then needs an answer from each of them, and not only from a majority.
+        return intact == others and not removal_obstacle(record.goal, self._rpc.node_id, intact)
 
     # Sending ReplicaStatesRequest.
 

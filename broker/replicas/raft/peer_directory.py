@@ -85,6 +85,8 @@ class PeerDirectory:
         """By node, from its last heartbeat."""
         self.disk_full: set[int] = set()
         """Nodes whose last heartbeat said that their disk is full."""
+        self.disk_room: dict[int, tuple[int, bool]] = {}
+        """The last `NodeHeartbeat.disk_room` of each node, including this one."""
         self.awaiting_metadata: set[int] = set()
         """Nodes that are empty, or whose last heartbeat had `awaits_metadata`. New ranges avoid them."""
         self.deletion_lsn = 0
@@ -161,6 +163,8 @@ class PeerDirectory:
                 nodes.add(node)
             else:
                 nodes.discard(node)
+        if heartbeat.disk_room is not None:
+            self.disk_room[node] = heartbeat.disk_room
         broker = Broker(node, heartbeat.host, heartbeat.port, heartbeat.rack, heartbeat.other_listeners)
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms())
         self._leaders_digests[node] = heartbeat.leaders_digest

@@ -8,7 +8,6 @@ from typing import Any
 from broker.config.broker_config import Limits
 from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
-from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -135,7 +134,7 @@ def test_a_cancellation_restores_the_first_replicas_even_while_the_new_node_is_d
 def test_a_cancellation_at_any_step_restores_the_first_replicas(three: Deployment) -> None:
     three.create("t", assignment=[[0]])
     cancelled = 0
-    for delay_ms in range(0, 1_500, 300):
+    for delay_ms in range(0, 750, 125):
         (source,) = three.replicas("t")[0]
         target = (source + 1) % 3
         assert reassign(three, {0: [target]}) == [OK]
@@ -160,7 +159,8 @@ def test_deleting_a_topic_ends_its_reassignments(three: Deployment) -> None:
     three.create("t", assignment=[[0]] * 2)
     reassign(three, {0: [1]})
     three.client().ask(ApiKey.DELETE_TOPICS, 5, topic_names=["t"], timeout=30_000)
-    assert three.cluster.controller().node.controller.store.count(keys.REASSIGNMENTS) == 0
+    three.create("t", assignment=[[0]] * 2)
+    assert pending(three) == {}
 
 
 def test_no_election_is_needed_for_a_partition_with_its_preferred_leader(brokers: Deployment) -> None:

@@ -119,7 +119,7 @@ def test_without_a_spare_node_the_replica_stays_and_the_status_says_why() -> Non
     assert cluster.create_topic("later", 1, 3).error_code is ErrorCode.none
 
     added = administer(cluster, messages.Add(node=3, peer="peer-3:1"))
-    assert "t 0: add a replica on node 3: in place of node 2: node 2 is dead" in added.plan
+    assert "t 0: move to nodes 0, 1, 3 (node 2 is dead)" in added.plan
     operator = Operator(cluster)
     operator.wants("add", 3)
     cluster.come(3, [0, 1])

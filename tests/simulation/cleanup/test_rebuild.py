@@ -222,7 +222,7 @@ def test_a_node_that_was_added_later_is_rebuilt() -> None:
 
 def give_three_replicas(cluster: SimRanges) -> None:
     member = cluster.controller()
-    placement = member.node.controller.partition_placement
+    placement = member.node.controller.layouts
     placement.set_replication_factor(member.topics.get("t"), 3, lambda error: None)
     cluster.run_until(lambda: all(len(one.replicas) == 3 for one in member.topics.ranges.values()))
     cluster.whole()

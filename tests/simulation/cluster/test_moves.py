@@ -10,12 +10,12 @@ from unittest import mock
 
 import pytest
 
-from broker.controller import replica_moves
+from broker.metadata import desired, moves, next_step
 from broker.metadata.data_directory import make_dir_durable
 from broker.metadata.fatal import Fatal
-from broker.metadata.moves import dropped, forgotten, is_done, may_hold, next_change, ordered, settled
+from broker.metadata.moves import dropped, forgotten, is_done, next_change, reversed_move, settled, started
 from broker.metadata.node_registry import NodeState, is_removed
-from broker.metadata.placement import AddReplica, RemoveReplica
+from broker.metadata.placement import MoveReplicas
 from broker.metadata.records import RangeRecord, directory
 from broker.replicas.raft.hard_states import HardStateTable
 from raftish.core.config import Config
@@ -44,6 +44,13 @@ def written(cluster, topic, partitions, count=3):
         while len(writer.acked) < count:
             writer.step()
     return writers
+
+
+def place(cluster, group, nodes):
+    """Give a range a desired layout, as placement would."""
+    member = cluster.controller()
+    record = desired.placed(member.topics.ranges[group], MoveReplicas("", tuple(nodes), "repair", "test"))
+    assert member.node.controller.reconciler.apply(next_step.Step("test", {group: record}))
 
 
 def voters(cluster):
@@ -216,22 +223,18 @@ RECORD = RangeRecord("t", b"", 0, 0, (0, 1, 2), 0)
 
 
 def test_move_adds_one_replica_and_then_removes_one():
-    adding = ordered(RECORD, AddReplica("t 0", 3, ""))
+    adding = started(RECORD, 3)
     assert (adding.target, adding.step, adding.founders) == ((0, 1, 2, 3), 1, (0, 1, 2))
     assert adding.holders == {0, 1, 2, 3}
-    # One move at a time.
-    assert ordered(adding, AddReplica("t 0", 4, "")) is None
-    assert ordered(adding, RemoveReplica("t 0", 0, "")) is None
     # A report for another step or another voter set does not complete this step.
     assert settled(adding, 0, {0, 1, 2, 3}) is None
     assert settled(adding, 1, {0, 1, 2}) is None
     there = settled(adding, 1, {0, 1, 2, 3})
     assert (there.replicas, there.target, there.left) == ((0, 1, 2, 3), (), ())
     assert settled(there, 1, {0, 1, 2, 3}) is None
-    removing = ordered(there, RemoveReplica("t 0", 0, ""))
+    removing = started(there, 0)
     assert removing.goal == (1, 2, 3)
     assert 0 in removing.holders, "the replica runs until its Raft group has removed it"
-    assert ordered(removing, AddReplica("t 0", 0, "")) is None
     gone = settled(removing, 2, {1, 2, 3})
     assert (gone.replicas, gone.left) == ((1, 2, 3), (0,))
     assert gone.founders == (0, 1, 2), "all replicas begin with the same"
@@ -239,21 +242,20 @@ def test_move_adds_one_replica_and_then_removes_one():
 
 
 def test_pending_replica_addition_can_be_cancelled():
-    adding = ordered(RECORD, AddReplica("t 0", 3, ""))
-    given_up = ordered(adding, RemoveReplica("t 0", 3, ""))
-    assert (given_up.goal, given_up.left) == ((0, 1, 2), (3,))
-    assert may_hold(given_up, 3), "the Raft group may still list the replica briefly"
+    adding = started(RECORD, 3)
+    given_up = reversed_move(adding)
+    assert given_up.goal == (0, 1, 2)
+    assert 3 in given_up.holders, "the Raft group may still list the replica briefly"
     # A report for the previous step is ignored, although its voters match.
     assert settled(given_up, 1, {0, 1, 2}) is None
     rest = settled(given_up, 2, {0, 1, 2})
     assert rest.target == ()
-    assert not may_hold(rest, 3)
-    assert ordered(rest, AddReplica("t 0", 3, "")) is None
+    assert 3 not in rest.holders
+    assert rest.left == (3,)
 
 
 def test_removed_replica_can_return_only_when_no_log_lists_it_as_a_voter():
     record = replace(RECORD, left=(3, 4), step=5)
-    assert ordered(record, AddReplica("t 0", 3, "")) is None
     one = dropped(record, 3)
     assert dropped(one, 3) is None
     assert dropped(one, 2) is None
@@ -263,7 +265,7 @@ def test_removed_replica_can_return_only_when_no_log_lists_it_as_a_voter():
     assert forgotten(both, 4, is_whole=True) is None
     clean = forgotten(both, 5, is_whole=True)
     assert (clean.left, clean.dropped) == ((), ())
-    assert ordered(clean, AddReplica("t 0", 3, "")).target == (0, 1, 2, 3)
+    assert started(clean, 3).target == (0, 1, 2, 3)
 
 
 def members(voters, learners=()):
@@ -283,7 +285,7 @@ def members(voters, learners=()):
     ],
 )
 def test_next_membership_change(goal, now, wanted):
-    assert next_change(goal, now) == wanted
+    assert next_change(goal, now, range(4)) == wanted
     assert is_done(goal, now) == (wanted is None)
 
 
@@ -410,7 +412,7 @@ def test_promoted_replica_with_the_longest_log_is_elected_before_the_range_recor
         return {node: one.raft for node, one in found.items() if one is not None}
 
     # The move is never reported as complete.
-    with mock.patch.object(replica_moves, "settled", return_value=None):
+    with mock.patch.object(moves, "settled", return_value=None):
         cluster.drain(next(node for node in record.replicas if node != leader))
         cluster.run_until(lambda: [len(one.membership.voters) for one in rafts().values()] == [4] * 4)
         cluster.cut |= {(leader, node) for node in survivors - {new}}
@@ -575,7 +577,7 @@ def test_a_failed_replica_is_deleted_when_it_has_moved_away(operation):
     if operation == "flush":
         writer.step()
     else:
-        cluster.controller().node.controller.placement.moves.order(group, AddReplica("t 0", spare, "test"))
+        place(cluster, group, {*record.replicas, spare})
     cluster.run_until(manager.faulty)
     operator = Operator(cluster)
     operator.wants("remove", node)
@@ -593,7 +595,7 @@ def test_removed_replica_is_deleted_although_its_term_is_above_the_leaders():
     leader, term = cluster.leader("t", 0)
     node = min(set(record.replicas) - {leader, cluster.controller().node_id})
     cluster.isolate(node)
-    cluster.controller().node.controller.placement.moves.order(group, RemoveReplica("t 0", node, "test"))
+    place(cluster, group, set(record.replicas) - {node})
     cluster.run_until(lambda: node in cluster.controller().topics.ranges[group].left)
     cluster.members[node].host.groups[group].raft._become_follower(term + 5, None)
     cluster.heal()
@@ -607,7 +609,7 @@ def test_move_is_given_up_if_the_new_replica_fails_before_it_learns_of_its_promo
     ((group, record),) = topic_ranges(cluster.controller()).items()
     (new,) = set(cluster.names) - set(record.replicas)
     raft = cluster.members[cluster.leader("t", 0)[0]].host.groups[group].raft
-    cluster.controller().node.controller.placement.moves.order(group, AddReplica("t 0", new, "test"))
+    place(cluster, group, {*record.replicas, new})
     cluster.run_until(lambda: new in raft.membership.voters)
     cluster.cut_power(new)
     cluster.run_until(lambda: new not in raft.membership, max_ms=30_000)

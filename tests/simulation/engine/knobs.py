@@ -12,10 +12,8 @@ from functools import partial
 from typing import Any
 from unittest.mock import patch
 
-from broker.api.admin import cluster
 from broker.app import cluster_membership, consensus
-from broker.controller import member_changes, range_placement, shard_ranges
-from broker.controller.placement_driver import PlacementDriver
+from broker.controller import placement_driver, shard_ranges
 from broker.metadata.placement import Policy
 from broker.metadata.topic import Rules
 from broker.replicas.integrity import scrubber
@@ -25,11 +23,10 @@ from txn.store import Options
 _POLICY = partial(Policy, leader_cooldown_ms=1_000, return_cooldown_ms=500)
 _SHORT_WAITS = (
     (cluster_membership, "LISTEN_MS", 100),
-    (member_changes, "RECONCILE_MS", 100),
     (shard_ranges, "SETTLE_MS", 500),
-    (range_placement, "PlacementDriver", partial(PlacementDriver, interval_ms=300, order_timeout_ms=1_500)),
-    (range_placement, "Policy", _POLICY),
-    (cluster, "Policy", _POLICY),
+    (placement_driver, "PASS_INTERVAL_MS", 300),
+    (placement_driver, "TRANSFER_TIMEOUT_MS", 1_500),
+    (placement_driver, "Policy", _POLICY),
     (scrubber, "PAUSE_MS", 300),
 )
 

@@ -103,5 +103,5 @@ def test_a_replication_factor_is_refused_above_the_node_count_and_during_a_split
     topic = controller.topics.get("t")
     controller.layouts.split(topic, [1], lambda result: None)
     cluster.run_until(lambda: cluster.controller().topics.changing)
-    controller.partition_placement.set_replication_factor(topic, 2, errors.append)
+    controller.layouts.set_replication_factor(topic, 2, errors.append)
     assert [error.code for error in errors] == [ErrorCode.reassignment_in_progress]

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 import broker
-from broker.controller import reassigner
+from broker.controller import reconciler
 from broker.health import monitor
 from broker.metadata.records import put_range
 from broker.replicas import range_summaries
@@ -193,31 +193,36 @@ def test_the_cleaner_examines_changed_ranges_in_steps(monkeypatch):
 def test_ranges_that_wait_for_a_former_replica_cost_the_controller_little():
     """A dead node is a former replica of every range that it held, until it returns or is removed."""
     cluster = SimRanges(4)
-    create_topics(cluster, ["t"])
     member = cluster.controller()
+    down = (member.node_id + 1) % 3
+    cluster.cut_power(down)
+    cluster.run_until(member.view.down_nodes)
+    cluster.create_topic("t", 3, factor=2)
     controller = member.node.controller
     ranges = topic_ranges(member)
-    controller.store.apply([put_range(group, replace(one, left=(9,))) for group, one in ranges.items()])
-    cluster.run_until(lambda: member.topics.moving == set(ranges))
+    controller.store.apply([put_range(group, replace(one, left=(down,))) for group, one in ranges.items()])
+    cluster.run_until(lambda: member.topics.unfinished == set(ranges))
+    cluster.advance(5_000)
     with counting_lines("broker") as lines:
-        controller.placement.moves.reconcile()
-    assert lines.total() < 10 * len(ranges)
+        cluster.advance(5_000)
+    assert member.topics.unfinished == set(ranges)
+    assert not lines["next_step"]
 
 
 def test_a_pass_advances_only_some_of_many_reassignments(monkeypatch):
-    monkeypatch.setattr(reassigner, "TOPICS_PER_PASS", 2, raising=False)
+    monkeypatch.setattr(reconciler, "RANGES_PER_PASS", 2)
     cluster = SimRanges(5)
     names = [f"topic-{number}" for number in range(5)]
     for name in names:
         cluster.create_topic(name, 1, factor=1)
     member = cluster.controller()
-    placement = member.node.controller.partition_placement
+    placement = member.node.controller.layouts
     for name in names:
         placement.reassign(member.topics.get(name), {0: (0, 1)}, lambda error: None)
-    with mock.patch.object(placement, "_reconcile_topic") as visited:
-        placement.reconcile()
-    assert visited.call_count == 2
-    cluster.run_until(lambda: not placement.groups())
+    with mock.patch.object(reconciler, "next_step", wraps=reconciler.next_step) as visited:
+        cluster.run_until(lambda: visited.called)
+    assert visited.call_count <= 2
+    cluster.run_until(lambda: not member.topics.unfinished)
     assert {one.replicas for one in topic_ranges(member).values()} == {(0, 1)}
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 from unittest import mock
 
-from broker.controller import replica_moves
+from broker.metadata import moves
 from broker.replicas.manager import ReplicaManager
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer
 from wire.errors import ErrorCode
@@ -64,7 +64,7 @@ class Watch:
 
     @contextlib.contextmanager
     def on(self):
-        depart, settled = ReplicaManager.depart, replica_moves.settled
+        depart, settled = ReplicaManager.depart, moves.settled
 
         def departs(replica_manager, group):
             term = replica_manager.hosted[group].range.group.raft.term
@@ -94,7 +94,7 @@ class Watch:
 
         with (
             mock.patch.object(ReplicaManager, "depart", departs),
-            mock.patch.object(replica_moves, "settled", settles),
+            mock.patch.object(moves, "settled", settles),
         ):
             yield self
 
@@ -116,7 +116,7 @@ def at_rest(cluster):
     """Return whether no replica is moving, each range has its replication factor, and nodes match the records."""
     for member in cluster.members.values():
         for record in member.topics.ranges.values():
-            if record.target or record.becomes or len(record.replicas) != record.factor:
+            if record.desired or record.target or record.becomes or len(record.replicas) != record.factor:
                 return False
         named = {group for group, one in member.topics.ranges.items() if member.node_id in one.replicas}
         if set(member.replica_manager.hosted) != named:

@@ -96,9 +96,9 @@ class Reshaper(AtRandomMoments):
         knowing = [one for one in self.cluster.members.values() if one.topics.get(self.topic) is not None]
         ranges = [record for one in knowing for record in one.topics.ranges.values()]
         controllers = [one.node.controller for one in self.cluster.members.values() if one.node.controller]
-        if len(controllers) != 1 or controllers[0].layouts.merge_under_way():
+        if len(controllers) != 1:
             return False
-        return bool(knowing) and not any(record.becomes for record in ranges)
+        return bool(knowing) and not any(record.becomes or record.merge for record in ranges)
 
 
 def check_epochs(cluster, topic):

@@ -7,7 +7,7 @@ import pytest
 from broker.config.broker_config import Limits
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, topic_ranges, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout, spans
-from tests.simulation.cluster.layout.test_merges import ask, on_record, records, world
+from tests.simulation.cluster.layout.test_merges import ask, given_up, on_record, records, world
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -52,6 +52,8 @@ def test_split_of_other_partitions_does_not_end_a_merge():
     controller = cluster.controller()
     layouts = controller.node.controller.layouts
     layouts.split(controller.topics.get("t"), [5], lambda result: None)
+    cluster.run_until(lambda: controller.topics.changing)
+    assert on_record(cluster) is not None
     controller.transfer_leadership(follower(cluster))  # The merge request ends with its controller.
     cluster.run_until(lambda: spans(cluster, "t") == [(0, 3), (4, 4), (5, 5)], max_ms=10_000)
 
@@ -72,7 +74,7 @@ def test_replication_factor_can_change_after_a_merge_was_given_up():
     cluster.run_until(lambda: on_record(cluster) is not None)
     assert layout(cluster, "split", "t", at=(2,)).error == 0
     cluster.run_until(lambda: answers)
-    assert on_record(cluster).given_up
+    assert given_up(cluster)
     assert layout(cluster, "replicate", "t", factor=2).error == 0
 
 

@@ -10,10 +10,9 @@ import sys
 from collections.abc import Iterator
 from unittest import mock
 
-from broker.controller import replica_moves
+from broker.metadata import moves
 from broker.metadata.moves import settled
 from broker.metadata.records import RangeRecord
-from broker.replicas import view
 from tests.simulation.cluster.harness.sim_moves import run
 from tests.simulation.detection import Planted, survey
 from tests.support.fault_points import fault_point
@@ -23,13 +22,7 @@ from tests.support.fault_points import fault_point
 def leaves_at_once() -> Iterator[None]:
     """A node deletes its replica as soon as the move's target omits it, while it is still a Raft member."""
     only_target = property(lambda record: frozenset(record.goal))
-    with (
-        mock.patch.object(RangeRecord, "holders", only_target),
-        mock.patch.object(
-            *fault_point("move.leave-raft-group"),
-            lambda moves, hosted: moves._replica_manager.depart(hosted.number),
-        ),
-    ):
+    with mock.patch.object(RangeRecord, "holders", only_target):
         yield
 
 
@@ -44,8 +37,8 @@ def learner_counts() -> Iterator[None]:
         return settled(record, step, record.target)
 
     with (
-        mock.patch.object(view.moves, "is_done", is_done),
-        mock.patch.object(replica_moves, "settled", settles),
+        mock.patch.object(moves, "is_done", is_done),
+        mock.patch.object(moves, "settled", settles),
     ):
         yield
 

@@ -110,7 +110,7 @@ def test_two_nodes_are_added_and_two_removed_under_load(tmp_path):
             removed = command(brokers, stays, "remove", str(node), "--yes", "--timeout", "60")
             assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
             assert f"node {node} is removed" in removed.output
-            assert brokers.ended(node) == 1
+            assert brokers.ended(node) == 0
             assert "was removed from its cluster" in brokers.log(node)
             assert (tmp_path / str(node) / REMOVED).exists()
             load.wait_for_progress(brokers)

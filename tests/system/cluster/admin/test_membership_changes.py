@@ -13,6 +13,8 @@ from tests.system.cluster.harness.brokers import Brokers, is_of_a_topic
 from tests.system.cluster.test_replication import PARTITIONS, WAIT_LIMIT_S, read_by_kafka_python
 from tests.system.crash.clients import RDKAFKA
 from tests.system.crash.isolated import isolated
+from wire.apis import ApiKey
+from wire.client import Connection
 
 
 class Load(threading.Thread):
@@ -99,9 +101,11 @@ def through_changes(folder):
         assert removed.exit_code == 0, f"{removed.output}\n{brokers.logs()}"
         assert "moving replicas off node 0" in removed.output
         assert "node 0 is removed" in removed.output
-        assert brokers.ended(0) == 1
+        assert brokers.ended(0) == 0
         assert "was removed from its cluster" in brokers.log(0)
         assert (folder / "0" / REMOVED).exists()
+        brokers.launch(0)
+        assert brokers.ended(0) == 0, "a supervisor must not keep restarting it after a reboot"
         assert not list((folder / "0" / "ranges").iterdir())
         # A node learns about ranges led by other nodes with a short delay.
         until(
@@ -121,3 +125,50 @@ def through_changes(folder):
 
 def test_replicas_move_when_a_node_is_added_and_one_is_removed_under_load(tmp_path):
     isolated(through_changes, tmp_path)
+
+
+def through_reassignment_drain_and_death(folder):
+    with Brokers(folder, size=4) as brokers:
+        admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
+        until(lambda: is_created(admin), f"no topic\n{brokers.logs()}")
+        load = Load(brokers.bootstrap)
+        load.start()
+        load.wait_for_progress(brokers, 100)
+
+        def is_accepted(key, **fields):
+            try:
+                with Connection("127.0.0.1", brokers.ports[1]) as connection:
+                    (result,) = connection.call(key, 0, **fields).responses
+            except ConnectionError:
+                return False  # The controller has changed.
+            return not any(one.error_code for one in getattr(result, "partitions", [result]))
+
+        def wait_until_empty(node):
+            until(lambda: held(brokers, 1, node) == 0, f"node {node} keeps replicas\n{brokers.logs()}")
+            load.wait_for_progress(brokers)
+
+        partitions = [{"partition_index": index, "replicas": [1, 2, 3]} for index in range(PARTITIONS)]
+        topics = [{"name": "t", "partitions": partitions}]
+        until(lambda: is_accepted(ApiKey.ALTER_PARTITION_REASSIGNMENTS, topics=topics), "no reassignment")
+        wait_until_empty(0)
+
+        until(lambda: command(brokers, 1, "drain", "3").exit_code == 0, "no drain")
+        wait_until_empty(3)
+
+        setting = {"name": "dead.node.timeout.ms", "config_operation": 0, "value": "1000"}
+        resources = [{"resource_type": 4, "resource_name": "", "configs": [setting]}]
+        until(lambda: is_accepted(ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=resources), "no setting")
+        # A former replica can return only after all members have learned that it left.
+        until(lambda: "changing" not in command(brokers, 1, "status").output, "the drain does not end")
+        brokers.kill(2)
+        reason = "should go (node 2 is dead), but no other node can take it"
+        until(lambda: reason in command(brokers, 1, "status").output, "the status gives no reason")
+        until(lambda: command(brokers, 1, "drain", "3", "--undo").exit_code == 0, "the drain is not undone")
+        wait_until_empty(2)
+        load.stop()
+        brokers.ports.pop(2)
+        assert read_by_kafka_python(brokers) == load.acked
+
+
+def test_replicas_are_reassigned_drained_and_replace_a_dead_node_under_load(tmp_path):
+    isolated(through_reassignment_drain_and_death, tmp_path)

@@ -163,7 +163,7 @@ def through_recovery(folder):
         # A lost node that returns learns that it was removed.
         brokers.ports[gone[0]] = 0
         brokers.launch(gone[0])
-        assert brokers.ended(gone[0]) == 1
+        assert brokers.ended(gone[0]) == 0
         assert "was removed from its cluster" in brokers.log(gone[0])
         assert (folder / str(gone[0]) / REMOVED).exists()
         del brokers.ports[gone[0]]

@@ -27,6 +27,7 @@ from broker.metadata.node_registry import (
     after,
     views,
 )
+from broker.metadata.placement import Policy, RangeView, decide
 from broker.net.call import Call
 from broker.net.pacing import Pacer
 from broker.security.caller import ANONYMOUS, Caller
@@ -129,6 +130,12 @@ def test_node_records_are_converted_to_placement_views():
 # -- the handler, on one simulated node with a fake view of three
 
 
+class Placement:
+    def forecast(self, nodes):
+        metadata = RangeView("metadata", (1, 2, 3), 1, frozenset({1, 2}), is_metadata=True)
+        return decide(views(nodes, {3}), [metadata], Policy(), 0)
+
+
 class View:
     node_id = 1
 
@@ -159,6 +166,8 @@ def world():
     made = SimNode()
     made.context = SimpleNamespace(
         cluster=View(),
+        placement=Placement(),
+        range_changes=list,
         store=made.metadata_store,
         scheduler=made.scheduler,
         topics=made.topics,

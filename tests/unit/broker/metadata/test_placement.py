@@ -10,22 +10,20 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from broker.metadata.placement import (
-    AddReplica,
     MoveLeader,
+    MoveReplicas,
     NodeView,
     PlacementError,
     Policy,
     RangeView,
-    RemoveReplica,
     Usage,
     decide,
     place,
 )
-from broker.metadata.placement_forecast import forecast
 from tests.support.campaigns import sized
 
 LATE_MS = 1_000_000
-POLICY = Policy()
+POLICY = Policy(max_copies=1)
 
 
 def nodes(*states, racks=None):
@@ -45,18 +43,17 @@ def ranges(*rows):
     ]
 
 
-def moves(*args, policy=POLICY, now_ms=LATE_MS):
-    return [_short(move) for move in decide(*args, policy, now_ms).moves]
+def moves(views, held, policy=POLICY, now_ms=LATE_MS, **more):
+    by_name = {one.name: one for one in held}
+    return [_short(move, by_name[move.range]) for move in decide(views, held, policy, now_ms, **more).moves]
 
 
-def _short(move):
-    match move:
-        case AddReplica():
-            return f"{move.range} +{move.node}"
-        case RemoveReplica():
-            return f"{move.range} -{move.node}"
-        case MoveLeader():
-            return f"{move.range} {move.source}>{move.target}"
+def _short(move, one):
+    """A replacement is shown as the node that it adds."""
+    if isinstance(move, MoveLeader):
+        return f"{move.range} {move.source}>{move.target}"
+    added, removed = set(move.replicas) - set(one.replicas), set(one.replicas) - set(move.replicas)
+    return f"{move.range} +{min(added)}" if added else f"{move.range} -{min(removed)}"
 
 
 UP3 = ("up", "up", "up")
@@ -83,7 +80,7 @@ CASES = {
     ),
     "a missing replica": (nodes(*UP3), ranges("12", "231", "312"), ["t 0 +3"]),
     "a removed node's replica": (nodes(*UP3), ranges("124", "231", "312"), ["t 0 +3"]),
-    "a removed node without a replacement": (nodes("up", "up"), ranges("123", "213"), ["t 0 -3"]),
+    "a removed node without a replacement": (nodes("up", "up"), ranges("123", "213"), ["t 0 -3", "t 1 -3"]),
     "a leaving node that leads hands over first": (
         nodes("leaving", "up", "up"),
         ranges("123", "213"),
@@ -98,17 +95,11 @@ CASES = {
     "one too many: the fullest, not the leader": (
         nodes(*UP3, "up"),
         ranges("1234", "213", "321"),
-        ["t 0 -2"],
-    ),
-    "one too many: a leader hands over first": (
-        nodes(*UP3, "up"),
-        ranges("1234", "12", "13"),
-        ["t 0 1>2", "t 2 1>3"],
+        ["t 0 -2", "t 1 +4"],
     ),
     "an added node": (nodes(*UP3, "up"), ranges("123", "231", "312", "123"), ["t 0 +4"]),
     "two replicas in one rack": (nodes(*UP3, "up", racks="aabc"), ranges("123", "341"), ["t 0 +4"]),
     "racks that cannot be told apart further": (nodes(*UP3, racks="aab"), ranges("123", "231", "312"), []),
-    "no second move while one is under way": (nodes(*UP3, "up"), ranges("2134", "132", "32"), ["t 0 -3"]),
 }
 
 
@@ -118,10 +109,31 @@ def test_planned_moves(name):
     assert moves(given_nodes, given_ranges) == expected
 
 
-def test_learner_is_kept_while_its_node_is_up_and_removed_when_it_is_down():
-    one = RangeView("t", (1, 2, 3), 1, learners=(4,), current=frozenset((1, 2, 3)))
-    assert moves(nodes(*UP3, "up"), [one]) == []
-    assert moves(nodes(*UP3, "away"), [one]) == ["t -4"]
+def test_a_running_copy_delays_the_next_one_unless_that_is_more_urgent():
+    first, *others = ranges(*["123", "231", "312"] * 2)
+    balancing = replace(first, heading_for=(1, 2, 4), cause="balance")
+    short = replace(others[0], name="short", replicas=(2, 3))
+    assert moves(nodes(*UP3, "up"), [balancing, *others]) == []
+    assert "short +4" in moves(nodes(*UP3, "up"), [balancing, short, *others])
+    repairing = replace(balancing, cause="repair")
+    assert decide(nodes(*UP3, "up"), [repairing, short], POLICY, 0).queued == ("short",)
+
+
+def test_replicas_move_only_to_disks_with_room_for_them():
+    low, held = NodeView(4, room_bytes=100, is_disk_low=True), ranges("123", "231", "312")
+    assert moves([*nodes(*UP3), low], held) == [], "not for balance"
+    draining = [*nodes("up", "up", "draining"), low]
+    assert moves([*draining, NodeView(5)], held[:1]) == ["t 0 +5"]
+    assert moves(draining, held[:2], size_of={"t 0": 200, "t 1": 60}.get) == ["t 1 +4"]
+    plan = decide(draining, held[:2], Policy(), LATE_MS, lambda name: 60)
+    assert len(plan.moves) == 1
+    assert "but no other node has room" in plan.waiting[0][1]
+    assert len(moves([*draining[:3], NodeView(4, max_replicas=1)], held[:2], Policy())) == 1
+
+
+def test_new_ranges_avoid_disks_that_are_low_or_full():
+    views = [NodeView(1, room_bytes=0, is_disk_low=True), NodeView(2, is_disk_low=True), NodeView(3)]
+    assert [set(place(views, usage(ranges("3")), factor)) for factor in (1, 2, 3)] == [{3}, {2, 3}, {1, 2, 3}]
 
 
 def test_leadership_is_not_moved_to_a_lagging_replica():
@@ -129,7 +141,7 @@ def test_leadership_is_not_moved_to_a_lagging_replica():
     assert moves(nodes("draining", "up", "up"), [one]) == ["t 0 1>3"]
     plan = decide(nodes("draining", "up", "up"), [replace(one, current=frozenset((1,)))], POLICY, LATE_MS)
     assert not plan.moves
-    assert "no other replica can lead yet" in plan.waiting[0]
+    assert "no other replica can lead yet" in plan.waiting[0][1]
 
 
 def test_cooldowns_delay_leader_moves_except_when_draining():
@@ -151,22 +163,21 @@ def test_leader_moves_per_plan_are_limited():
 
 
 def test_replica_is_not_removed_if_the_rest_would_lack_a_majority():
-    plan = decide(nodes("up", "away", "away", "draining"), ranges("1234"), POLICY, LATE_MS)
+    one = replace(ranges("123")[0], current=frozenset({1, 3}))
+    plan = decide(nodes("up", "up", "leaving"), [one], POLICY, LATE_MS)
     assert plan.moves == ()
-    assert "no majority" in " ".join(plan.waiting)
+    assert "no majority would be intact: node 2 must catch up" in plan.waiting[0][1]
+    assert moves(nodes(*UP3), [replace(one, wanted=2)]) == ["t 0 -2"]
+    assert moves(nodes(*UP3), [replace(one, wanted=2, leader=None)]) == []
 
 
-def test_plan_lines_explain_moves_and_waits():
-    plan = decide(nodes("draining", "up", "up"), ranges("123"), POLICY, LATE_MS)
-    assert plan.lines()[0] == "t 0: move the leader from node 1 to node 2: node 1 is draining"
-    assert len(plan.lines()) == 1
+def test_plans_explain_moves_and_waits():
+    (move,) = decide(nodes("draining", "up", "up"), ranges("123"), POLICY, LATE_MS).moves
+    assert str(move) == "move the leader from node 1 to node 2: node 1 is draining"
     stuck = decide(nodes("up", "draining", "up"), ranges("123"), POLICY, LATE_MS)
-    assert stuck.lines() == [
-        "waiting: t 0: its replica on node 2 should go (node 2 is draining), but no other node can take it"
-    ]
-    assert decide(nodes(*UP3), ranges("123"), POLICY, LATE_MS).lines() == [
-        "nothing to move: every range is where it should be"
-    ]
+    assert stuck.waiting == (
+        ("t 0", "its replica on node 2 should go (node 2 is draining), but no other node can take it"),
+    )
 
 
 def test_leaders_are_not_moved_for_a_small_imbalance_or_one_that_elections_may_close():
@@ -242,12 +253,8 @@ def clusters(draw):
 
 def applied(move, one):
     match move:
-        case AddReplica():
-            replicas = (*one.replicas, move.node)
-            return replace(one, replicas=replicas, current=frozenset(replicas))
-        case RemoveReplica():
-            replicas = tuple(node for node in one.replicas if node != move.node)
-            leader = None if one.leader == move.node else one.leader
+        case MoveReplicas(replicas=replicas):
+            leader = one.leader if one.leader in replicas else replicas[-1]
             return replace(one, replicas=replicas, current=frozenset(replicas), leader=leader)
         case MoveLeader():
             assert one.leader == move.source
@@ -258,24 +265,30 @@ def applied(move, one):
 def settle(views, made, policy):
     """Apply plans until no move is left, checking each move. Return (all moves, resulting ranges)."""
     up = {node.id for node in views if node.state == "up"}
+    down = {node.id for node in views if node.state == "away"}
     done = []
     for _ in range(400):
         plan = decide(views, made, policy, LATE_MS)
         if not plan.moves:
             return done, made
         assert len({move.range for move in plan.moves}) == len(plan.moves), "two moves of one range at a time"
-        assert sum(isinstance(move, AddReplica) for move in plan.moves) <= policy.max_replica_moves
+        copies = 0
         by_name = {one.name: one for one in made}
         for move in plan.moves:
             before = by_name[move.range]
             after = by_name[move.range] = applied(move, before)
             assert len(set(after.replicas)) == len(after.replicas), "two replicas on one node"
-            if isinstance(move, AddReplica):
-                assert move.node in up
-            if isinstance(move, RemoveReplica):
-                assert sum(node in up for node in after.replicas) > len(after.replicas) // 2
+            for node in set(after.replicas) - set(before.replicas):
+                assert node in up
+                copies += 1
+                done.append(("add", move.range, node))
+            for node in set(before.replicas) - set(after.replicas):
+                assert len(set(after.replicas) - down) > len(after.replicas) // 2
+                done.append(("remove", move.range, node))
+            if isinstance(move, MoveLeader):
+                done.append(("lead", move.range, move.target))
+        assert copies <= policy.max_copies
         made = list(by_name.values())
-        done += plan.moves
     raise AssertionError("the moves do not converge")
 
 
@@ -286,13 +299,13 @@ def test_moves_converge_to_a_valid_placement(cluster):
     done, after = settle(views, made, policy)
     up = {node.id for node in views if node.state == "up"}
     # No oscillation: no replica is removed twice, and the number of moves is bounded.
-    added = [(move.range, move.node) for move in done if isinstance(move, AddReplica)]
-    removed = [(move.range, move.node) for move in done if isinstance(move, RemoveReplica)]
+    added = [move for move in done if move[0] == "add"]
+    removed = [move for move in done if move[0] == "remove"]
     assert len(set(removed)) == len(removed)
     replicas_before = sum(len(one.replicas) for one in made)
     assert len(added) <= replicas_before + factor * len(made)
-    assert sum(isinstance(move, MoveLeader) for move in done) <= 4 * len(made) + len(added) + 8
-    if len(up) >= factor and len(up) == len(views):
+    assert sum(move[0] == "lead" for move in done) <= 4 * len(made) + len(added) + 8
+    if len(up) >= factor and len(up) == len(views) and all(one.leader for one in made):
         for one in after:
             assert len(one.replicas) == factor
             assert set(one.replicas) <= up
@@ -314,15 +327,15 @@ def test_adding_a_node_moves_about_its_share_of_replicas(count, number_of_ranges
         replicas = place(views, usage(made), 3)
         made.append(RangeView(f"t {number}", replicas, replicas[0], current=frozenset(replicas)))
     placed = settle(views, made, POLICY)[0]
-    assert not any(isinstance(move, AddReplica) for move in placed), "what was placed stays"
+    assert not any(move[0] == "add" for move in placed), "what was placed stays"
     grown = [*views, NodeView(count + 1)]
     done, after = settle(grown, made, POLICY)
     share = 3 * number_of_ranges // (count + 1)
-    assert sum(isinstance(move, AddReplica) for move in done) <= share + 1
+    assert sum(move[0] == "add" for move in done) <= share + 1
     # Removing the node again moves its replicas and at most two others.
     held = sum(count + 1 in one.replicas for one in after)
     back, _ = settle(views, after, POLICY)
-    assert held <= sum(isinstance(move, AddReplica) for move in back) <= held + 2
+    assert held <= sum(move[0] == "add" for move in back) <= held + 2
 
 
 def test_no_replica_moves_for_balance_while_a_node_that_is_down_holds_one():
@@ -334,14 +347,5 @@ def test_no_replica_moves_for_balance_while_a_node_that_is_down_holds_one():
 def test_a_range_without_a_quorum_does_not_delay_the_replacement_of_a_dead_node():
     cluster = [*nodes("up", "up", "up"), NodeView(4, state="away", is_dead=True)]
     alone, pair, triple = ranges("4", "14", "124")
-    held = [replace(alone, wanted=1, learners=(1,)), replace(pair, wanted=2), triple]
+    held = [replace(alone, wanted=1, heading_for=(1,), cause="repair"), replace(pair, wanted=2), triple]
     assert moves(cluster, held) == ["t 2 +3"]
-
-
-def test_the_forecast_lists_the_running_move_and_all_that_follow():
-    first, *others = ranges("123", "231", "312", "123", "231", "312", "123", "231")
-    lines = forecast(nodes("up", "up", "leaving", "up"), [replace(first, learners=(4,)), *others], POLICY, 0)
-    assert lines[0] == "t 0: copying to node 4"
-    # The two ranges that node 3 leads transfer their leadership first.
-    assert sum("add a replica on node 4" in line for line in lines) == 5
-    assert sum("move the leader from node 3" in line for line in lines) == 2

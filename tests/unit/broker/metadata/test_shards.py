@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from broker.metadata import shards, succession
-from broker.metadata.placement import AddReplica, MoveLeader, NodeView, Policy, RangeView, decide
+from broker.metadata.placement import MoveLeader, NodeView, Policy, RangeView, decide
 from tests.support.campaigns import sized
 
 LATER_MS = 1_000_000
@@ -32,10 +32,9 @@ def settle(nodes, ranges):
             one = by_name[move.range]
             if isinstance(move, MoveLeader):
                 one = replace(one, leader=move.target)
-            elif isinstance(move, AddReplica):
-                one = replace(one, replicas=(*one.replicas, move.node))
             else:
-                one = replace(one, replicas=tuple(node for node in one.replicas if node != move.node))
+                leader = one.leader if one.leader in move.replicas else move.replicas[0]
+                one = replace(one, replicas=move.replicas, leader=leader)
             by_name[one.name] = replace(one, current=frozenset(one.replicas))
     raise AssertionError("the moves do not end")
 

@@ -9,8 +9,7 @@ import msgspec
 import pytest
 
 from broker.metadata import succession
-from broker.metadata.moves import ordered
-from broker.metadata.placement import AddReplica, RemoveReplica
+from broker.metadata.moves import started
 from broker.metadata.records import RangeRecord
 from broker.peers.ranges import LeaderStatus
 
@@ -39,9 +38,9 @@ def test_cut_starts_a_span_at_each_split_point(at, spans):
 
 def test_replica_moves_and_splits_exclude_each_other():
     wished = succession.requested(PARENT, CHILDREN)
-    assert ordered(wished, AddReplica("r", 4, "why")) is None
-    assert ordered(wished, RemoveReplica("r", 1, "why")) is None
-    moving = ordered(PARENT, AddReplica("r", 4, "why"))
+    with pytest.raises(AssertionError):
+        started(wished, 4)
+    moving = started(PARENT, 4)
     assert not succession.is_at_rest(moving)
     assert not succession.is_at_rest(wished)
     assert succession.is_at_rest(PARENT)

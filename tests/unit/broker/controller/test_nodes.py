@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from broker.controller.member_changes import Action, NextAction, next_step
+from broker.controller.nodes import Action, NextAction, next_action
 from broker.metadata.node_registry import NodeRecord, NodeState
 from raftish.core.membership import Membership
 
@@ -29,15 +29,15 @@ def record(standing):
         (NodeState.REMOVED, {0, 1}, (), {0, 1, 9}, True, None),
     ],
 )
-def test_next_step_matches_the_table(standing, voters, learners, here, is_empty, wanted):
+def test_next_action_matches_the_table(standing, voters, learners, here, is_empty, wanted):
     membership = Membership(frozenset(voters), frozenset(learners))
-    found = next_step({9: record(standing)}, membership, 0, here, lambda node: is_empty)
+    found = next_action({9: record(standing)}, membership, 0, here, lambda node: is_empty)
     assert found == (None if wanted is None else NextAction(wanted, 9))
 
 
 def test_leaving_leader_transfers_leadership():
     members = Membership(frozenset({0, 1, 2}))
-    found = next_step({0: record(NodeState.LEAVING)}, members, 0, {0, 1, 2}, lambda node: False)
+    found = next_action({0: record(NodeState.LEAVING)}, members, 0, {0, 1, 2}, lambda node: False)
     assert found == NextAction(Action.TRANSFER_LEADERSHIP, 0)
 
 
@@ -48,5 +48,5 @@ def test_leaving_leader_transfers_leadership():
 def test_a_dead_voter_is_demoted_only_towards_an_odd_number_of_at_least_three(voters, dead, demoted):
     records = {node: NodeRecord("UP", dead=node in dead) for node in range(voters)}
     live = set(range(voters - 1)) - dead
-    found = next_step(records, Membership(frozenset(records)), 0, live, lambda node: False)
+    found = next_action(records, Membership(frozenset(records)), 0, live, lambda node: False)
     assert found == (None if demoted is None else NextAction(Action.DEMOTE, demoted))
