@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Protocol
 
 from raftish.core.entries import HardState
@@ -38,9 +39,8 @@ class GroupHost(Protocol):
     scheduler: Scheduler
     hard_states: HardStates
     on_activity: Callable[[int], None]
-
-    def now_ms(self) -> float:
-        """The node's monotonic clock."""
+    now_ms: Callable[[], float]
+    """The node's monotonic clock."""
 
     def wake(self, group: Group) -> None:
         """Call `group.process_output` soon. Several calls in one event-loop iteration cause one call."""
@@ -331,26 +331,24 @@ class Group:
         """Flush all outputs that are written, and report them to the core in order."""
         write = [self._unflushed_seq, self._log_is_dirty + hard_state]
         self._writes.append(write)
-
-        def durable(error: Exception | None) -> None:
-            if self.failure is not None:
-                return
-            if error is not None:
-                self.fail(error)
-                return
-            write[1] -= 1
-            seq = 0
-            while self._writes and self._writes[0][1] == 0:
-                seq = self._writes.popleft()[0]
-            if seq:
-                self.raft.persisted(seq, self._host.now_ms())
-                self._host.wake(self)
-
         if self._log_is_dirty:
-            self._log.when_all_durable(durable)
+            self._log.when_all_durable(partial(self._flushed, write))
         if hard_state:
-            self._host.hard_states.when_all_durable(durable)
+            self._host.hard_states.when_all_durable(partial(self._flushed, write))
         self._unflushed_seq, self._log_is_dirty = 0, False
+
+    def _flushed(self, write: list[int], error: Exception | None) -> None:
+        if error is not None:
+            self.fail(error)
+        if self.failure is not None:
+            return
+        write[1] -= 1
+        seq = 0
+        while self._writes and self._writes[0][1] == 0:
+            seq = self._writes.popleft()[0]
+        if seq:
+            self.raft.persisted(seq, self._host.now_ms())
+            self._host.wake(self)
 
     # fault point: raft.apply-committed
     def _apply(self, commit: int) -> None:

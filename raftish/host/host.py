@@ -56,6 +56,7 @@ class Host:
     ) -> None:
         self.node = node
         self.scheduler = scheduler
+        self.now_ms: Callable[[], float] = scheduler.monotonic_ms
         self.hard_states = hard_states
         self.groups: dict[int, Group] = {}
         self.groups_added = 0
@@ -90,9 +91,6 @@ class Host:
         self._closed = False
         self._timer: Timer | None = None
         """None while there are neither peers nor groups that need ticks."""
-
-    def now_ms(self) -> float:
-        return self.scheduler.monotonic_ms()
 
     def add(
         self,
@@ -170,7 +168,7 @@ class Host:
         group = self.groups.get(number)
         if group is not None and group.failure is None and message.target == self.node:
             raft = group.raft
-            raft.step(message, self.scheduler.monotonic_ms())
+            raft.step(message, self.now_ms())
             # The second follower's response usually finds that the first has completed the barrier.
             is_surplus = type(message) is BarrierResponse and raft.leadership and not raft.leadership.barriers
             if not is_surplus and group not in self._woken:
@@ -243,7 +241,8 @@ class Host:
     def wake(self, group: Group) -> None:
         """Process the group's output in the next event-loop iteration."""
         self._woken[group] = None
-        self._process_soon()
+        if not self._processing_is_due:
+            self._process_soon()
 
     def _process_soon(self) -> None:
         if not self._processing_is_due:

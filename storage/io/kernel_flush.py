@@ -10,7 +10,6 @@ open until its flush completes.
 
 from __future__ import annotations
 
-import contextlib
 import ctypes
 import errno
 import os
@@ -134,8 +133,10 @@ class KernelFlush:
 
     def collect(self) -> list[tuple[Ended, OSError | None]]:
         """Return (callback, error or None) for each completed flush, without blocking."""
-        with contextlib.suppress(BlockingIOError):
+        try:  # noqa: SIM105 - `suppress` costs three calls
             os.eventfd_read(self._eventfd)
+        except BlockingIOError:
+            pass
         return self._take(0, ctypes.addressof(self._no_wait))
 
     def close(self) -> list[tuple[Ended, OSError | None]]:
@@ -158,8 +159,8 @@ class KernelFlush:
                 return []
             raise OSError(error, f"io_getevents: {os.strerror(error)}")
         found: list[tuple[Ended, OSError | None]] = []
-        for place in range(count):
-            slot, result = events[place].data, events[place].res
+        for event in events[:count]:
+            slot, result = event.data, event.res
             ended = self._ended.pop(slot)
             self._free.append(slot)
             found.append((ended, OSError(-result, os.strerror(-result)) if result < 0 else None))
