@@ -286,13 +286,11 @@ class ClusterNode:
     # Messages from other nodes.
 
     def on_message(self, number: int, message: Message) -> None:
-        if isinstance(message, PeerPayload):
+        if type(message) is PeerPayload:
             self.membership.receive(message.source, message.payload)
         elif (
             self.membership.accepts_raft(message.source)
-            and not (
-                isinstance(message, CANDIDACIES) and self.membership.is_removed_candidate(number, message)
-            )
+            and not (type(message) in CANDIDACIES and self.membership.is_removed_candidate(number, message))
             and self.replica_manager.has_room_for(number, message)
         ):
             self.membership.generations.is_active = True

@@ -144,8 +144,8 @@ class Call(Struct, eq=False):
                 self.hold()
                 self.release(partial(self.run, steps))
             else:
-                self.hold()
-                step(partial(self.release, partial(self.run, steps)))
+                self._pacer.held.add(self)
+                step(partial(self._pacer.release, self, partial(self.run, steps)))
             return
         if tenant is not None:
             meter.spent_us = max(meter.spent_us, int((tenant.access.stopwatch_ms() - began_ms) * 1_000))

@@ -19,10 +19,6 @@ class Kind(IntEnum):
     """A new configuration, encoded by `membership.encode`."""
 
 
-KINDS: Final = {kind.value: kind for kind in Kind}
-"""A lookup is ten times faster than `Kind(value)`, and runs for every received entry."""
-
-
 class Entry(Struct, frozen=True, array_like=True, gc=False):
     """One log entry. The pair (term, index) uniquely identifies its content."""
 

@@ -81,12 +81,12 @@ class Host:
         """The nodes that get node heartbeats."""
         self._early_pre_votes: dict[int, tuple[PreVoteRequest, float]] = {}
         """For groups that are not open yet: the latest request, and the time by which its sender will repeat it."""
-        self._last_stop_ms = self.now_ms()
+        self._last_stop_ms: float = self.now_ms()
         """When a replica last stopped. Those of an earlier process stopped before this one started."""
         self._last_beat = 0.0
         self._node_heartbeat_is_due = False
         self._processing_is_due = False
-        self._ticked_ms = self.now_ms()
+        self._ticked_ms: float = self.now_ms()
         self._skipped_expiry = False
         self._closed = False
         self._timer: Timer | None = None

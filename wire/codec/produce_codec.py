@@ -31,24 +31,30 @@ from wire.packing import (
     pack_tagged_fields,
 )
 
+if cython.compiled:
+    from cython.cimports.cpython.object import PyObject_GenericSetAttr
+
 FIRST_FLEXIBLE: Final = 9
 FIRST_WITH_LEADER: Final = 10
 FIRST_WITH_TOPIC_ID: Final = 13
 
 _NO_TOPIC_ID: Final = bytes(16)
 _INT32: Final = struct.Struct(">i")
-# Partition, error, base offset, log append time, and from version 5 the log start offset.
-_PARTITION_V3: Final = struct.Struct(">ihqq")
-_PARTITION_V5: Final = struct.Struct(">ihqqq")
 # The usual remainder of a partition's result: no record errors, no message, no tagged fields.
 _PLAIN_REST_V8: Final = struct.pack(">ih", 0, -1)
 _PLAIN_REST_V9: Final = bytes((1, 0, 0))
 
-# Responses repeat the same few values, and a cache hit needs no Python call.
-_pack_count: Final = lru_cache(maxsize=256)(pack_array_length)
-
 _new: Final = object.__new__
-_set: Final = object.__setattr__
+
+
+@cython.cfunc
+def _set(message: Any, field: str, value: Any) -> cython.int:
+    """Set a field of a frozen dataclass."""
+    if cython.compiled:
+        PyObject_GenericSetAttr(message, field, value)
+    else:
+        object.__setattr__(message, field, value)
+    return 0
 
 
 class _UnusualRequestError(Exception):
@@ -276,41 +282,66 @@ def encode_produce_response(
 ) -> bytes:
     """Return a whole response frame, with its length field and header."""
     flexible: cython.bint = version >= FIRST_FLEXIBLE
-    no_tagged_fields = b"\0" if flexible else b""
-    parts = [_INT32.pack(correlation_id), no_tagged_fields, _pack_count(len(topics), flexible)]
+    out: bytearray = bytearray(4)
+    _put(out, 4, correlation_id)
+    _put(out, flexible, 0)  # In a flexible version, each structure ends with the number of its tagged fields.
+    _put_array_length(out, len(topics), flexible)
     for topic in topics:
         if version >= FIRST_WITH_TOPIC_ID:
-            parts.append(topic.topic_id.bytes if topic.topic_id is not None else _NO_TOPIC_ID)
+            out += topic.topic_id.int.to_bytes(16) if topic.topic_id is not None else _NO_TOPIC_ID
         else:
-            parts.append(pack_string(topic.name, flexible))
-        parts.append(_pack_count(len(topic.partitions), flexible))
-        parts += [_pack_partition(version, result) for result in topic.partitions]
-        parts.append(no_tagged_fields)
-    parts.append(_INT32.pack(throttle_time_ms))
+            out += pack_string(topic.name, flexible)
+        _put_array_length(out, len(topic.partitions), flexible)
+        for result in topic.partitions:
+            _put_partition(out, version, result)
+        _put(out, flexible, 0)
+    _put(out, 4, throttle_time_ms)
     if node_endpoints and version >= FIRST_WITH_LEADER:
-        parts.append(pack_tagged_fields([(0, pack_node_endpoints(node_endpoints))]))
+        out += pack_tagged_fields([(0, pack_node_endpoints(node_endpoints))])
     else:
-        parts.append(no_tagged_fields)
-    frame = b"".join(parts)
-    return _INT32.pack(len(frame)) + frame
+        _put(out, flexible, 0)
+    _INT32.pack_into(out, 0, len(out) - 4)
+    return bytes(out)
 
 
 @cython.cfunc
-def _pack_partition(version: cython.int, result: ProducePartitionResult) -> bytes:
-    if version < 5:
-        return _PARTITION_V3.pack(result.partition, result.error, result.base_offset, result.log_append_time)
-    fixed: bytes = _PARTITION_V5.pack(
-        result.partition, result.error, result.base_offset, result.log_append_time, result.log_start_offset
-    )
+def _put(out: bytearray, size: cython.int, value: cython.longlong) -> cython.int:
+    """Append a big-endian integer of `size` bytes."""
+    shift: cython.int
+    for shift in range(8 * size - 8, -8, -8):
+        byte: cython.uchar = (value >> shift) & 0xFF
+        out.append(byte)
+    return 0
+
+
+@cython.cfunc
+def _put_array_length(out: bytearray, count: cython.longlong, flexible: cython.bint) -> cython.int:
+    if flexible and count < 0x7F:
+        _put(out, 1, count + 1)
+    else:
+        out += pack_array_length(count, flexible)
+    return 0
+
+
+@cython.cfunc
+def _put_partition(out: bytearray, version: cython.int, result: ProducePartitionResult) -> cython.int:
+    _put(out, 4, result.partition)
+    _put(out, 2, result.error)
+    _put(out, 8, result.base_offset)
+    _put(out, 8, result.log_append_time)
+    if version >= 5:
+        _put(out, 8, result.log_start_offset)
     if version < 8:
-        return fixed
+        return 0
     if (
         result.error_message is None
         and not result.record_errors
         and result.leader_epoch == result.leader_id == -1
     ):
-        return fixed + (_PLAIN_REST_V8 if version < FIRST_FLEXIBLE else _PLAIN_REST_V9)
-    return fixed + _pack_rest(version, result)
+        out += _PLAIN_REST_V8 if version < FIRST_FLEXIBLE else _PLAIN_REST_V9
+    else:
+        out += _pack_rest(version, result)
+    return 0
 
 
 def _pack_rest(version: int, result: ProducePartitionResult) -> bytes:

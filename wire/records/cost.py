@@ -19,8 +19,9 @@ BUDGET_US: Final = 5_000
 INLINE_COST_US: Final = 8_000
 """The most that one stage (reading or compressing) of one batch may cost on the event loop."""
 
-_WALKED_BYTES_PER_US: Final = 256
-_READ_BYTES_PER_US: Final = {COMPRESSION_NONE: _WALKED_BYTES_PER_US, COMPRESSION_GZIP: 8}
+RECORDS_PER_US: Final = 2
+WALKED_BYTES_PER_US: Final = 256
+_READ_BYTES_PER_US: Final = {COMPRESSION_NONE: WALKED_BYTES_PER_US, COMPRESSION_GZIP: 8}
 _COMPRESSED_BYTES_PER_US: Final = {COMPRESSION_NONE: 1024, COMPRESSION_GZIP: 16}
 _FAST_CODEC_BYTES_PER_US: Final = 64
 
@@ -40,7 +41,7 @@ class Meter:
     def charge_reading(self, header: BatchHeader) -> None:
         """Account for checking, decompressing and walking a batch. Raises TooExpensiveError."""
         rate = _READ_BYTES_PER_US.get(header.attributes & COMPRESSION_MASK, _FAST_CODEC_BYTES_PER_US)
-        cost_us = header.size_bytes // rate + header.record_count // 2
+        cost_us = header.size_bytes // rate + header.record_count // RECORDS_PER_US
         if cost_us > INLINE_COST_US:
             raise TooExpensiveError
         self.spent_us += cost_us
@@ -68,10 +69,10 @@ def decompress_metered(compression: int, data: memoryview, meter: Meter | None) 
     if meter is None:
         return decompress_view(compression, data, MAX_DECOMPRESSED_BYTES)
     # Charged first and refunded on success, because data can turn out to be damaged at its very end.
-    meter.spent_us += INLINE_DECOMPRESSED_BYTES // _WALKED_BYTES_PER_US
+    meter.spent_us += INLINE_DECOMPRESSED_BYTES // WALKED_BYTES_PER_US
     try:
         records = decompress_view(compression, data, INLINE_DECOMPRESSED_BYTES)
     except OutputLimitError:
         raise TooExpensiveError from None
-    meter.spent_us -= (INLINE_DECOMPRESSED_BYTES - len(records)) // _WALKED_BYTES_PER_US
+    meter.spent_us -= (INLINE_DECOMPRESSED_BYTES - len(records)) // WALKED_BYTES_PER_US
     return records

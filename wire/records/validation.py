@@ -29,6 +29,8 @@ from wire.records.compression import CODECS, OutputLimitError, check_lz4_frame, 
 from wire.records.cost import (
     INLINE_DECOMPRESSED_BYTES,
     MAX_DECOMPRESSED_BYTES,
+    RECORDS_PER_US,
+    WALKED_BYTES_PER_US,
     Meter,
     TooExpensiveError,
     decompress_metered,
@@ -107,7 +109,7 @@ def validate_batch(
         and (header := accept_plain_batch(batch, rules, now_ms)) is not None
     ):
         if meter is not None:
-            meter.charge_reading(header)
+            meter.spent_us += header.size_bytes // WALKED_BYTES_PER_US + header.record_count // RECORDS_PER_US
         return header, batch
     header = validate_produced(
         batch,

@@ -70,6 +70,16 @@ def test_late_batch_does_not_abort_the_next_transaction_of_its_producer() -> Non
     assert [partition.is_aborted(7, offset) for offset in range(3)] == [True, False, True]
 
 
+def test_votes_on_many_transactions_follow_the_prepare_entry_of_each() -> None:
+    transactions, _ = new()
+    other, unknown = (8, 0, 9), (9, 0, 10)
+    transactions.apply(Prepare(((0, 1, 0),), [A, other]), 1)
+    transactions.apply(Prepare(((0, 1, 2),), [A, B]), 2)
+    keys = [unknown, A, other, B, B, unknown, other]
+    assert transactions.votes(keys, 0, 1, 1) == [None, 0, 0, 2, 2, None, 0]
+    assert transactions.votes(keys, 0, 1, 2) == [None, 2, None, 2, 2, None, None]
+
+
 def test_commit_that_is_shown_early_keeps_its_vote_and_is_hidden_again_by_a_restart() -> None:
     transactions, partition = new()
     transactions.add_batch(A, 0, 4, 5)
