@@ -53,6 +53,7 @@ nav:
       - operations/upgrading.md
       - operations/tiered-storage.md
       - operations/security.md
+      - operations/tenants.md
       - operations/monitoring.md
       - operations/console.md
       - operations/disk-full-and-repair.md

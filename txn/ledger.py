@@ -1,4 +1,4 @@
-"""Who holds how much of each resource that the clients of a node share.
+"""Who holds how much of each resource that the clients of a node share. See docs/operations/tenants.md.
 
 Every unit in use is charged to an *owner*, which is normally a principal. Three rules admit new use:
 
@@ -66,7 +66,8 @@ class Ledger:
         on_refusal: Called with the resource, the owner and the reason of each refusal.
 
     Attributes:
-        refusals: How often each owner was refused each resource since the node started.
+        refusals: How often each owner was refused each resource since the node started. Old entries may be dropped.
+        total_refusals: The same for all owners together, of which nothing is dropped.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Ledger:
         on_refusal: Callable[[Resource, str, str], None] | None = None,
     ) -> None:
         self.refusals: Counter[tuple[Resource, str]] = Counter()
+        self.total_refusals: Counter[Resource] = Counter()
         self._policy = policy or Policy()
         self._monotonic_ms = monotonic_ms
         self._on_refusal = on_refusal
@@ -181,6 +183,7 @@ class Ledger:
 
     def _refuse(self, resource: Resource, owner: str, reason: str) -> str:
         self.refusals[resource, owner] += 1
+        self.total_refusals[resource] += 1
         if len(self.refusals) > MAX_TRACKED_REFUSALS:
             del self.refusals[next(iter(self.refusals))]
         if self._on_refusal is not None:

@@ -79,6 +79,8 @@ class ApiKey(IntEnum):
     """Not Kafka's: `wire.admin.layouts`."""
     SEALOG_CLUSTER = 20_002
     """Not Kafka's: `wire.admin.cluster`."""
+    SEALOG_TENANTS = 20_003
+    """Not Kafka's: `wire.admin.tenants`."""
     SEALOG_INSPECT = 20_010
     """Not Kafka's: `wire.admin.inspection`."""
     SEALOG_BACKUP = 20_011
@@ -198,6 +200,7 @@ _SPECS: Final = (
     _spec(ApiKey.SEALOG_MULTI_PRODUCER, "SealogMultiProducer", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),
+    _spec(ApiKey.SEALOG_TENANTS, "SealogTenants", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_INSPECT, "SealogInspect", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_BACKUP, "SealogBackup", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_SNAPSHOT, "SealogSnapshot", 0, 0, _NEVER),

@@ -31,16 +31,21 @@ async def survey(nodes: Mapping[int, str], ask: Callable[[int, str], Awaitable[T
     return dict(itertools.chain.from_iterable(answers))
 
 
+async def live_nodes(client: Client) -> dict[int, str]:
+    """Return the address of each node that is up, by id."""
+    # Metadata lists a node for a minute after it has failed, long after others have taken over its shards.
+    cluster = await client.request(None, ApiKey.DESCRIBE_CLUSTER, include_fenced_brokers=True)
+    check(cluster.error_code, cluster.error_message)
+    return {one.broker_id: address_of(one) for one in cluster.brokers if not one.is_fenced}
+
+
 async def ask_coordinators(client: Client, ask: Callable[[int, str], Awaitable[T]]) -> list[T]:
     """Like `survey` over the live nodes, each of which may coordinate some groups and transactions.
 
     Raises:
         Unavailable: A node does not answer. A list without its part would look complete.
     """
-    # Metadata lists a node for a minute after it has failed, long after others have taken over its shards.
-    cluster = await client.request(None, ApiKey.DESCRIBE_CLUSTER, include_fenced_brokers=True)
-    check(cluster.error_code, cluster.error_message)
-    nodes = {one.broker_id: address_of(one) for one in cluster.brokers if not one.is_fenced}
+    nodes = await live_nodes(client)
     answers = await survey(nodes, ask)
     if silent := sorted(nodes.keys() - answers.keys()):
         raise Unavailable(f"the coordinator on node {silent[0]} does not answer")

@@ -49,7 +49,7 @@ from broker.api.groups import (
     offset_fetch,
     sync_group,
 )
-from broker.api.security import acls, credentials, quotas, sasl
+from broker.api.security import acls, credentials, quotas, sasl, tenants
 from broker.api.shard_calls import ShardKey, refuse_with
 from broker.api.transactions import (
     add_offsets_to_txn,
@@ -87,6 +87,7 @@ from broker.security.permissions import (
     QUOTA_ENTRIES,
     READ,
     SNAPSHOT_API,
+    TENANTS_API,
     TOPIC,
     TRANSACTIONAL_ID,
     WRITE,
@@ -336,6 +337,7 @@ API_TABLE: Final[Mapping[int, Api]] = {
         multi_producer.handle, MULTI_PRODUCER_API, runs_on=ShardKey(attrgetter("sink"), multi_producer.refuse)
     ),
     ApiKey.SEALOG_INSPECT: Api(inspection.handle, INSPECT_API, runs_on=RunsOn.ANY_NODE),
+    ApiKey.SEALOG_TENANTS: Api(tenants.handle, TENANTS_API, runs_on=RunsOn.ANY_NODE),
     ApiKey.SEALOG_LAYOUT: Api(layout.handle, LAYOUT_API),
     ApiKey.SEALOG_CLUSTER: Api(cluster.handle, CLUSTER_API),
     ApiKey.SEALOG_BACKUP: Api(backup.handle, BACKUP_API),

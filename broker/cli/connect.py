@@ -21,6 +21,7 @@ from wire.errors import ErrorCode, KafkaError
 RETRY_S: Final = 10.0
 """Enough for an election. A node closes connections while it knows no controller, and when the controller changes."""
 DEFAULT_PORT = 9092
+DEFAULT_SERVER = f"127.0.0.1:{DEFAULT_PORT}"
 
 
 class Unreachable(click.ClickException):
@@ -49,9 +50,15 @@ def split_servers(servers: str) -> list[str]:
 
 def _load_command_config(
     _context: click.Context, _option: click.Parameter, path: str | None
-) -> ClientSecurity:
+) -> tuple[ClientSecurity, str]:
+    """Return the file's security settings, and its `bootstrap.servers` or else the default address."""
+    if path is None:
+        return PLAINTEXT, DEFAULT_SERVER
     try:
-        return PLAINTEXT if path is None else ClientSecurity.from_properties(read_properties(path))
+        properties = read_properties(path)
+        return ClientSecurity.from_properties(properties), properties.get(
+            "bootstrap.servers"
+        ) or DEFAULT_SERVER
     except (OSError, ValueError) as error:
         raise click.BadParameter(f"{path}: {error}") from error
 
@@ -72,14 +79,11 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
         "--bootstrap-server",
         metavar="HOST:PORT,...",
         envvar="SEALOG_BOOTSTRAP_SERVER",
-        default=f"127.0.0.1:{DEFAULT_PORT}",
-        show_default=True,
         show_envvar=True,
-        help="One or more nodes of the cluster.",
+        help=f"One or more nodes of the cluster. Default: bootstrap.servers in --command-config, or {DEFAULT_SERVER}.",
     )
     @click.option(
         "--command-config",
-        "security",
         metavar="FILE",
         envvar="SEALOG_COMMAND_CONFIG",
         show_envvar=True,
@@ -87,8 +91,9 @@ def admin_command(operation: Callable[..., Awaitable[int | None]]) -> Callable[.
         help="TLS and SASL settings: a properties file for Kafka's Java client or for librdkafka.",
     )
     @functools.wraps(operation)
-    def run(bootstrap_server: str, security: ClientSecurity, **options: Any) -> None:
-        servers = split_servers(bootstrap_server)
+    def run(bootstrap_server: str | None, command_config: tuple[ClientSecurity, str], **options: Any) -> None:
+        security, default_servers = command_config
+        servers = split_servers(bootstrap_server or default_servers)
         try:
             with closing(TcpTransport(security)) as transport, asyncio.Runner() as runner:
                 running = operation(

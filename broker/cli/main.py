@@ -15,6 +15,8 @@ from broker.config.sources import ConfigError
 
 LAZY_COMMANDS = {
     "acl": ("broker.cli.security.acls", "acl"),
+    "cert": ("broker.cli.security.certificates", "cert"),
+    "tenant": ("broker.cli.security.tenants", "tenant"),
     "init": ("broker.cli.security.init", "init"),
     "quota": ("broker.cli.security.quotas", "quota"),
     "user": ("broker.cli.security.users", "user"),

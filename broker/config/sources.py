@@ -101,13 +101,13 @@ class Settings(Generic[S]):
         self._sources: dict[Name, str] = {}
 
     def add_file(self, path: str) -> None:
-        """Add the contents of a TOML file."""
+        """Add the contents of a TOML file. `{config_dir}` in a string stands for the file's directory."""
         try:
             values = tomllib.loads(Path(path).read_text(encoding="utf-8"))
         except (OSError, ValueError) as error:
             raise ConfigError(f"{path}: {error}") from error
         for key, value in values.items():
-            self.add((key,), value, path)
+            self.add((key,), _expanded(value, str(Path(path).absolute().parent)), path)
 
     def add_environment(self, environment: Mapping[str, str]) -> None:
         """Add the variables that name a setting. An empty variable counts as not set."""
@@ -190,3 +190,9 @@ class Settings(Generic[S]):
             if not rest and isinstance(kind := self._type_of(name, ""), types.LiteralType):
                 problem = f"expected one of {', '.join(map(str, kind.values))}"
             raise ConfigError(f"{', '.join(sources)}: {dotted}{rest}: {problem}") from error
+
+
+def _expanded(value: object, directory: str) -> object:
+    if isinstance(value, dict):
+        return {key: _expanded(one, directory) for key, one in value.items()}
+    return value.replace("{config_dir}", directory) if isinstance(value, str) else value

@@ -35,6 +35,15 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             "event_loop_lag_seconds", "histogram", (), "How late a timer fires, sampled ten times a second."
         ),
         Metric("connections", "gauge", (), "Open Kafka client connections."),
+        Metric(
+            "resource_held", "gauge", ("resource",), "What all principals together hold of a shared limit."
+        ),
+        Metric(
+            "resource_refusals_total",
+            "counter",
+            ("resource",),
+            "Refusals at a share or a limit. `sealog tenant list` names the principals.",
+        ),
     ),
     "Requests": (
         Metric(

@@ -22,6 +22,7 @@ from broker.http.context import HttpContext
 from broker.monitoring.problems import Kind
 from broker.security.visibility import Visibility
 from storage.io.histogram import BOUNDS_S, Histogram
+from txn.ledger import WINDOWS_MS, Resource
 from wire.admin.inspection import DescribeNode, NodeStatus
 from wire.apis import APIS, ApiKey
 from wire.client.metadata import EARLIEST
@@ -110,6 +111,9 @@ class Exporter:
         yield "problems", {(kind.label, kind.value.severity): problems[kind.label] for kind in Kind}
         yield "event_loop_lag_seconds", self._loop_lag
         yield "connections", status.connections
+        ledger = self._context.server.node.access.ledger
+        yield "resource_held", {(one.value,): ledger.total(one) for one in Resource if one not in WINDOWS_MS}
+        yield "resource_refusals_total", {(one.value,): ledger.total_refusals[one] for one in Resource}
         yield "flush_duration_seconds", self._context.flush_latency
         if status.disk_total_bytes >= 0:
             yield "disk_free_bytes", status.disk_free_bytes

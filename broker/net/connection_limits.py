@@ -76,6 +76,16 @@ class ConnectionLimits(Generic[Client]):
             self._by_host[client.host] += 1
             self._ledger.charge(Resource.CONNECTIONS, owner, 1)
 
+    def close_excess(self) -> None:
+        """Close the newest connections of the tenants whose shares have been lowered."""
+        ledger = self._ledger
+        above = {
+            one for one in set(self._owners.values()) if ledger.exceeds_share(Resource.CONNECTIONS, one, 0)
+        }
+        for client, owner in reversed(list(self._owners.items())):
+            if owner in above and ledger.exceeds_share(Resource.CONNECTIONS, owner, 0):
+                self._close(client, "the tenant's share of connections was lowered")
+
     def remove(self, client: Client) -> None:
         self._open.pop(client, None)
         self._remove_stranger(client)

@@ -276,6 +276,7 @@ class ClientProtocol(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.session.lost()
+        self._tls = None  # A group member's unanswered request can keep this object alive.
         self._server.clients.remove(self)
         if self._deadline is not None:
             self._deadline.cancel()
@@ -376,6 +377,7 @@ class Server:
         for client in self.clients:
             if client.host is not None:
                 client.check_timeouts(limits, elapsed_ms)
+        self.clients.close_excess()
         delay_ms = min(TIMEOUT_CHECK_MS, limits.connection_idle_ms, limits.request_arrival_ms)
         call_later = self.node.scheduler.call_later
         self._timeouts = call_later(delay_ms, self._check_timeouts, delay_ms) if len(self.clients) else None

@@ -111,15 +111,15 @@ class Tenant:
 
     def timed(self, client_id: str, work: Callable[[], T], done: Done) -> tuple[Callable[[], T], Done]:
         """Wrap a worker thread's job and its callback, so that the job counts against the request time quota."""
-        stopwatch_ms, took_ms = self.access.stopwatch_ms, 0.0
+        took_ms = 0.0
 
         def timed_work() -> T:
             nonlocal took_ms
-            started_ms = stopwatch_ms()
+            started_ms = self.access.stopwatch_ms()
             try:
                 return work()
             finally:
-                took_ms = stopwatch_ms() - started_ms
+                took_ms = self.access.stopwatch_ms() - started_ms
 
         def charge(result: object) -> None:
             user, now_ms = user_of(self.owner), self._scheduler.monotonic_ms()

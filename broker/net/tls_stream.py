@@ -7,12 +7,19 @@ exempt handshakes from the connection limits, and because it hides how much of a
 from __future__ import annotations
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from typing_extensions import Buffer
 
 _RECORD_BYTES: Final = 16 << 10
+_PIECE_BYTES: Final = 4 * _RECORD_BYTES
+"""A `MemoryBIO` never shrinks, so an idle connection would keep the memory of its largest message."""
+
+
+def _pieces(data: bytes | memoryview) -> Iterator[memoryview]:
+    view = memoryview(data)
+    return (view[start : start + _PIECE_BYTES] for start in range(0, len(view), _PIECE_BYTES))
 
 
 class TlsStream:
@@ -30,8 +37,10 @@ class TlsStream:
         """The verified certificate in DER form; None if the client sent none."""
         return self._tls.getpeercert(binary_form=True)
 
-    def decrypt(self, ciphertext: bytes) -> bytes:
+    def decrypt(self, ciphertext: bytes | memoryview) -> bytes:
         """The plaintext that is complete so far. Afterwards, send `take_output()` to the client."""
+        if len(ciphertext) > _PIECE_BYTES:
+            return b"".join(map(self.decrypt, _pieces(ciphertext)))
         self._incoming.write(ciphertext)
         records = []
         try:
@@ -50,7 +59,14 @@ class TlsStream:
     def encrypt(self, buffers: Sequence[Buffer]) -> bytes:
         """The ciphertext to send."""
         # Joined first, since each write would make at least one TLS record of its own.
-        self._tls.write(b"".join(buffers))
+        plaintext = b"".join(buffers)
+        if len(plaintext) > _PIECE_BYTES:
+            return b"".join(map(self._encrypt_piece, _pieces(plaintext)))
+        self._tls.write(plaintext)
+        return self._outgoing.read()
+
+    def _encrypt_piece(self, plaintext: memoryview) -> bytes:
+        self._tls.write(plaintext)
         return self._outgoing.read()
 
     def shut_down(self) -> bytes:

@@ -19,7 +19,7 @@ from typing import Any, Final
 
 import msgspec
 
-from broker.security.caller import Caller
+from broker.security.caller import Caller, owner_of
 from broker.security.shares import NOT_LOGGED_IN
 from storage.io.clock import Scheduler
 from txn.ledger import Ledger, Resource
@@ -168,7 +168,7 @@ class AuditLog:
 
 
 def _owner(account: _Account) -> str:
-    return Caller(account[1] or NOT_LOGGED_IN, "").owner
+    return owner_of(account[1] or NOT_LOGGED_IN)
 
 
 def loggable(value: Any) -> Any:

@@ -31,6 +31,11 @@ class Caller(NamedTuple):
         return "" if self.principal == ANONYMOUS else self.principal
 
 
+def owner_of(principal: str) -> str:
+    """Return the `Caller.owner` of a principal."""
+    return Caller(principal, "").owner
+
+
 def user_of(owner: str) -> str:
     """Return the `Caller.user` that belongs to a `Caller.owner`."""
     return (owner or ANONYMOUS).partition(":")[2]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import math
 import ssl
 import time
+from contextlib import suppress
 from http.client import HTTPException, InvalidURL
 from typing import Final
 from urllib.parse import urlsplit
@@ -53,7 +55,7 @@ class TokenVerifier:
             raise ValueError(f"cannot load {config.ca_file}: {error}") from error
         self._opener = build_opener(HTTPSHandler(context=context), NoRedirects)
         self._config = config
-        self._keys: list[jwt.PyJWK] = []
+        self._keys: list[jwt.PyJWK] | None = None
         self._fetched_at = -math.inf
 
     def verify(self, token: str) -> Identity:
@@ -93,7 +95,7 @@ class TokenVerifier:
         is_due = age_s * 1000 >= self._config.jwks_refresh_ms
         if is_due or (age_s >= MIN_FETCH_INTERVAL_S and not self._candidates(key_id)):
             self._fetch()
-        if not self._keys:
+        if self._keys is None:
             raise LoginUnavailable("the identity provider's keys could not be fetched")
         candidates = self._candidates(key_id)
         if len(candidates) != 1:
@@ -101,13 +103,13 @@ class TokenVerifier:
         return candidates[0]
 
     def _candidates(self, key_id: str | None) -> list[jwt.PyJWK]:
-        return [key for key in self._keys if key_id in (None, key.key_id)]
+        return [key for key in self._keys or () if key_id in (None, key.key_id)]
 
     def _fetch(self) -> None:
         """Replace the keys. If the provider is unreachable, the previous keys stay in use."""
         try:
             with self._opener.open(self._config.jwks_url, timeout=FETCH_TIMEOUT_S) as response:
-                keys = jwt.PyJWKSet.from_json(response.read(MAX_KEY_SET_BYTES).decode()).keys
+                keys = _usable_keys(json.loads(response.read(MAX_KEY_SET_BYTES))["keys"])
             self._keys = [key for key in keys if key.key_type != "oct" and key.public_key_use != "enc"]
         except (
             OSError,
@@ -123,3 +125,14 @@ class TokenVerifier:
             url = without_credentials(self._config.jwks_url)
             log.error("cannot fetch the OAuth key set %s: %s", url, reason)
         self._fetched_at = time.monotonic()
+
+
+def _usable_keys(published: object) -> list[jwt.PyJWK]:
+    """Unlike `jwt.PyJWKSet`, accept a set without a usable key: it withdraws all earlier keys. Raises TypeError."""
+    if not isinstance(published, list):
+        raise TypeError('"keys" is not a list')
+    keys = []
+    for one in published:
+        with suppress(jwt.PyJWTError, ValueError, TypeError, AttributeError, KeyError):  # RFC 7517, section 5
+            keys.append(jwt.PyJWK(one))
+    return keys

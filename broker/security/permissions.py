@@ -20,7 +20,7 @@ from broker.security.screening import (
     topic_items,
 )
 from wire.acls import CLUSTER_NAME, Operation, ResourceType
-from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots
+from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots, tenants
 from wire.admin.private_answer import Answer
 from wire.errors import ErrorCode
 
@@ -57,11 +57,16 @@ def _has_items(request: Any) -> bool:
     return any(isinstance(value, tuple) and value for value in values)
 
 
-def own_api(text: str, needs: Callable[[Any], Needs], reads: tuple[type, ...] | None = None) -> Rule:
+def own_api(
+    text: str,
+    needs: Callable[[Any], Needs],
+    reads: tuple[type, ...] | None = None,
+    is_free: Callable[[Screening], bool] = lambda _: False,
+) -> Rule:
     """The rule of one of sealog's own APIs. Requests of types other than `reads` are changes, if that is given."""
 
     def apply(screening: Screening) -> Work:
-        for operation, resource_type, name in needs(screening.request):
+        for operation, resource_type, name in () if is_free(screening) else needs(screening.request):
             if not screening.authorize(operation, resource_type, name):
                 message = (
                     f"{screening.caller.principal} may not {operation.name} {resource_type.name} {name!r}"
@@ -175,6 +180,18 @@ CLUSTER_API: Final = own_api(
     "Describe on the cluster, and on each topic to see its name; Alter to add, drain or remove a node",
     cluster_needs,
     reads=(cluster.Status,),
+)
+
+
+def tenant_needs(request: tenants.Request) -> Needs:
+    yield DESCRIBE if isinstance(request, tenants.Describe) else ALTER, CLUSTER, CLUSTER_NAME
+
+
+TENANTS_API: Final = own_api(
+    "Describe on the cluster, except for the caller's own usage; Alter to evict",
+    tenant_needs,
+    reads=(tenants.Describe,),
+    is_free=lambda screening: screening.request == tenants.Describe(principal=screening.caller.principal),
 )
 
 

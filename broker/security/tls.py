@@ -7,7 +7,7 @@ import re
 import ssl
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from broker.config.security_config import ClientAuth, TlsConfig
 
@@ -19,6 +19,7 @@ _VERIFY_MODES: Final = {
     "requested": ssl.CERT_OPTIONAL,
     "required": ssl.CERT_REQUIRED,
 }
+_ESCAPED: Final = re.compile(r'[,=+<>#;"\\]|\A[ \r]+|[ \r]+\Z')
 _RULE: Final = re.compile(r"RULE:((?:\\.|[^\\/])*)/((?:\\.|[^\\/])*)/([LU]?)")
 
 
@@ -125,10 +126,29 @@ class PrincipalMapper:
 
     @staticmethod
     def subject_of(certificate_der: bytes) -> str:
-        """The subject in RFC 4514 form. Raises ValueError if the certificate cannot be parsed."""
+        """Return the subject as Java's `X500Principal.getName` spells it, so that Kafka's ACLs carry over.
+
+        Raises:
+            ValueError: The certificate cannot be parsed.
+        """
         from cryptography import x509  # Slow to import, and only mutual TLS needs it.
 
-        return x509.load_der_x509_certificate(certificate_der).subject.rfc4514_string()
+        def spelled(attribute: x509.NameAttribute[Any]) -> str:
+            oid = attribute.oid.dotted_string
+            if attribute.rfc4514_attribute_name != oid and isinstance(attribute.value, str):
+                escaped = _ESCAPED.sub(lambda found: "".join("\\" + one for one in found[0]), attribute.value)
+                return attribute.rfc4514_attribute_name + "=" + escaped.replace("\0", "\\00")
+            return f"{oid}=#{_encoded_value(x509.Name([attribute]).public_bytes()).hex()}"
+
+        subject = x509.load_der_x509_certificate(certificate_der).subject
+        return ",".join("+".join(map(spelled, part)) for part in reversed(subject.rdns))
+
+
+def _encoded_value(der: bytes) -> bytes:
+    """Return the value in a name with one attribute, which is SEQUENCE { SET { SEQUENCE { OID, value } } }."""
+    for _ in range(3):
+        der = der[2 + (der[1] & 0x7F if der[1] > 0x7F else 0) :]
+    return der[2 + der[1] :]
 
 
 def _parse_rule(rule: str) -> tuple[re.Pattern[str], str, str]:

@@ -43,6 +43,7 @@ EDGE = {
     "broker/app/serve.py",
     "broker/app/security.py",
     "broker/cli/security/init.py",
+    "broker/cli/security/files.py",
     "broker/cli/security/users.py",
     "broker/security/oauth.py",
     "wire/native.py",

@@ -42,6 +42,7 @@ NOTES = {
     "SealogInspect": "sealog only: a node's health and transactions, for the [console](../operations/console.md).",
     "SealogBackup": "sealog only: [backups and restores](../operations/backup.md).",
     "SealogSnapshot": "sealog only: [snapshots](../concepts/snapshots.md) of whole transactions across topics.",
+    "SealogTenants": "sealog only: what [tenants](../operations/tenants.md) hold, and their eviction.",
     "SealogCluster": "sealog only: add, drain and remove the nodes of a [cluster](../operations/cluster.md).",
     "SealogMultiProducer": "sealog only: [multi-producer transactions](../design.md#multi-producer-transactions).",
 }

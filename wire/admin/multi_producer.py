@@ -13,6 +13,7 @@ from wire.admin.private_answer import Answer
 from wire.apis import MAX_ITEMS
 
 Name = Annotated[str, Meta(min_length=1, max_length=249)]
+Text = Annotated[str, Meta(max_length=0x7FFF)]
 Batch = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Fingerprint = Annotated[str, Meta(max_length=256)]
 Milliseconds = Annotated[int, Meta(ge=1, lt=1 << 53)]
@@ -33,7 +34,7 @@ def coordinator_key(name: str) -> str:
 class Member(Struct, frozen=True, array_like=True):
     """Identifies a member by the transactional id, producer id and epoch with which it writes."""
 
-    transactional_id: str
+    transactional_id: Text
     producer_id: int
     epoch: int
 
@@ -41,8 +42,8 @@ class Member(Struct, frozen=True, array_like=True):
 class Offset(Struct, frozen=True, array_like=True):
     """A consumer offset that is committed atomically with the multi-producer transaction."""
 
-    group: str
-    topic: str
+    group: Text
+    topic: Text
     partition: int
     offset: int
     leader_epoch: int = -1

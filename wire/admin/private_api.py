@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots
+from wire.admin import backups, cluster, inspection, layouts, multi_producer, snapshots, tenants
 from wire.admin.private_answer import Answer
 from wire.apis import ApiKey
 from wire.errors import MalformedRequest
@@ -23,12 +23,14 @@ Request = (
     | inspection.Request
     | backups.Request
     | snapshots.Request
+    | tenants.Request
 )
 
 _MESSAGES: Final[dict[int, Any]] = {
     ApiKey.SEALOG_MULTI_PRODUCER: multi_producer,
     ApiKey.SEALOG_LAYOUT: layouts,
     ApiKey.SEALOG_CLUSTER: cluster,
+    ApiKey.SEALOG_TENANTS: tenants,
     ApiKey.SEALOG_INSPECT: inspection,
     ApiKey.SEALOG_BACKUP: backups,
     ApiKey.SEALOG_SNAPSHOT: snapshots,

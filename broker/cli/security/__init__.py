@@ -1,1 +1,1 @@
-"""`sealog init`, `sealog user`, `sealog acl` and `sealog quota`."""
+"""`sealog init`, `sealog cert`, `sealog tenant`, `sealog user`, `sealog acl` and `sealog quota`."""

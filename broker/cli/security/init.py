@@ -2,23 +2,32 @@
 
 from __future__ import annotations
 
-import json
-import os
 import secrets
 import shlex
 import socket
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
 from broker.cli.admin.common import json_option, print_json
+from broker.cli.security.files import (
+    CLIENT_PORT,
+    NODE_SYNTAX,
+    PEER_PORT_DISTANCE,
+    Files,
+    NodeAddress,
+    node_files,
+    server_certificate,
+    toml_lines,
+    write_files,
+)
 from broker.cli.security.users import initial_user_line
 from broker.config.listeners import is_wildcard, join_address, split_address
 from broker.security.certificates import CERTIFICATE_DAYS, CertificateAuthority
 
-PUBLIC_FILES = ("ca.crt", "server.crt")
-"""All other files hold a secret or a password hash, and only their owner may read them."""
+DEFAULT_LISTEN = f"127.0.0.1:{CLIENT_PORT}"
 
 
 @click.command()
@@ -26,19 +35,92 @@ PUBLIC_FILES = ("ca.crt", "server.crt")
     "directory", metavar="DIR", type=click.Path(file_okay=False, resolve_path=True, path_type=Path)
 )
 @click.option(
-    "--secure", is_flag=True, help="Turn on TLS, SASL, ACLs and the audit log, with a development CA."
+    "--secure", is_flag=True, help="Turn on TLS, SASL, ACLs, quotas and the audit log, with a new CA."
 )
-@click.option("--listen", metavar="HOST:PORT", default="127.0.0.1:9092", show_default=True)
+@click.option(
+    "--node",
+    "nodes",
+    metavar=NODE_SYNTAX,
+    multiple=True,
+    help=f"A node of a cluster. Repeatable. "
+    f"PORT defaults to {CLIENT_PORT}, and PEER_PORT to PORT + {PEER_PORT_DISTANCE}.",
+)
+@click.option(
+    "--listen", metavar="HOST:PORT", help=f"The address of a single broker.  [default: {DEFAULT_LISTEN}]"
+)
 @click.option(
     "--host",
     "hosts",
     metavar="NAME",
     multiple=True,
-    help="A name or address by which clients reach this node; the first is advertised. Repeatable.",
+    help="A name or address by which clients reach a single broker; the first is advertised. Repeatable.",
 )
 @json_option
-def init(directory: Path, secure: bool, listen: str, hosts: tuple[str, ...], as_json: bool) -> None:
-    """Write DIR/sealog.toml, and with --secure everything that it and an administrator's clients need."""
+def init(
+    directory: Path,
+    secure: bool,
+    nodes: tuple[str, ...],
+    listen: str | None,
+    hosts: tuple[str, ...],
+    as_json: bool,
+) -> None:
+    """Write DIR/sealog.toml for a single broker, or with --node a directory for each node of a cluster.
+
+    With --secure, also write the certificates and the settings that an administrator's clients need.
+    """
+    if nodes and (listen or hosts):
+        raise click.UsageError("--listen and --host are for a single broker, and --node is for a cluster")
+    password = secrets.token_hex(16)
+    authority = CertificateAuthority.create() if secure else None
+    tables = _security_tables(password) if secure else ""
+    if nodes:
+        files, bootstrap = _cluster(nodes, tables, authority)
+    else:
+        files, bootstrap = _single_broker(listen or DEFAULT_LISTEN, hosts, tables, authority)
+    if authority is not None:
+        files |= {"ca.crt": authority.pem.certificate, "ca.key": authority.pem.key}
+        files |= _client_settings(directory, bootstrap, password)
+    write_files(directory, files)
+    if as_json:
+        print_json({"directory": str(directory), "files": list(files), "bootstrap_server": bootstrap})
+        return
+    click.echo(f"Wrote to {directory}: {', '.join(dict.fromkeys(name.partition('/')[0] for name in files))}")
+    click.echo(
+        "\nCopy each node's directory to its machine, and start it:" if nodes else "\nStart the broker:"
+    )
+    for name in files:
+        if name.endswith(".toml"):
+            click.echo(f"  sealog serve --config {shlex.quote(str(directory / name))}")
+    if secure:
+        click.echo(
+            "\nThen, as the super user admin:\n"
+            f"  export SEALOG_COMMAND_CONFIG={shlex.quote(str(directory / 'admin.properties'))}\n"
+            "  sealog user set alice\n"
+            "  sealog acl add --principal alice --producer --topic orders\n"
+            f"\nCertificates expire in {CERTIFICATE_DAYS} days. "
+            "Keep ca.key secret: `sealog cert` issues and renews them with it."
+        )
+
+
+def _cluster(
+    addresses: Sequence[str], tables: str, authority: CertificateAuthority | None
+) -> tuple[Files, str]:
+    nodes = [NodeAddress.parse(number, text) for number, text in enumerate(addresses, 1)]
+    ((address, times),) = Counter(
+        one for node in nodes for one in (node.address, node.peer_address)
+    ).most_common(1)
+    if times > 1:
+        raise click.UsageError(f"{address} would be used twice; give each node its own ports")
+    secret = secrets.token_hex(32)
+    files: Files = {}
+    for node in nodes:
+        files |= node_files(node, [one.peer for one in nodes], secret, tables, authority)
+    return files, ",".join(node.address for node in nodes)
+
+
+def _single_broker(
+    listen: str, hosts: Sequence[str], tables: str, authority: CertificateAuthority | None
+) -> tuple[Files, str]:
     try:
         host, port = split_address(listen)
     except ValueError as error:
@@ -47,74 +129,42 @@ def init(directory: Path, secure: bool, listen: str, hosts: tuple[str, ...], as_
         raise click.BadParameter("the client settings need a fixed port, not 0", param_hint="--listen")
     names = [*hosts, socket.gethostname() if is_wildcard(host) else host]
     advertised = join_address(names[0], port)
-    files = {
-        "sealog.toml": (
-            f"data = {_quoted(directory / 'data')}\n"
-            f"listen = {_quoted(listen)}\n"
-            f"advertised_listener = {_quoted(advertised)}\n"
-        )
-    }
-    if secure:
-        password = secrets.token_hex(16)
-        files["sealog.toml"] += _security_tables(directory, password)
-        files |= _certificates(names) | _client_settings(directory, advertised, password)
-    _write(directory, files)
-    if as_json:
-        print_json({"directory": str(directory), "files": list(files), "bootstrap_server": advertised})
-        return
-    click.echo(f"Wrote to {directory}: {', '.join(files)}")
-    click.echo(f"\nStart the broker:\n  sealog serve --config {shlex.quote(str(directory / 'sealog.toml'))}")
-    if secure:
-        click.echo(
-            "\nThen, as the super user admin:\n"
-            f"  export SEALOG_COMMAND_CONFIG={shlex.quote(str(directory / 'admin.properties'))}\n"
-            f"  sealog user set alice --bootstrap-server {advertised}\n"
-            f"  sealog acl add --principal alice --producer --topic orders --bootstrap-server {advertised}\n"
-            f"\nThe certificate is for development and expires in {CERTIFICATE_DAYS} days."
-        )
+    settings = toml_lines(data="{config_dir}/data", listen=listen, advertised_listener=advertised)
+    certificate = server_certificate(authority, "CN=sealog", names) if authority is not None else {}
+    return {"sealog.toml": settings + tables, **certificate}, advertised
 
 
-def _quoted(value: object) -> str:
-    return json.dumps(str(value), ensure_ascii=False)
-
-
-def _security_tables(directory: Path, password: str) -> str:
+def _security_tables(password: str) -> str:
     return f"""
 [security]
 protocol = "SASL_SSL"
 mechanisms = ["SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN"]
 authorization = true
 super_users = ["User:admin"]
-audit_log = {_quoted(directory / "audit.log")}
+audit_log = "{{config_dir}}/audit.log"
+max_session_ms = 3_600_000
+
+# For each user on each node, unless `sealog quota set` says otherwise. Super users are exempt.
+[security.default_quotas]
+producer_byte_rate = 50_000_000
+consumer_byte_rate = 100_000_000
+request_percentage = 50
 
 [security.tls]
-cert_file = {_quoted(directory / "server.crt")}
-key_file = {_quoted(directory / "server.key")}
+cert_file = "{{config_dir}}/server.crt"
+key_file = "{{config_dir}}/server.key"
+ca_file = "{{config_dir}}/ca.crt"
 
 # Used only if this node is part of a cluster.
 [security.peer_tls]
-cert_file = {_quoted(directory / "server.crt")}
-key_file = {_quoted(directory / "server.key")}
-ca_file = {_quoted(directory / "ca.crt")}
+cert_file = "{{config_dir}}/server.crt"
+key_file = "{{config_dir}}/server.key"
+ca_file = "{{config_dir}}/ca.crt"
 
 # These apply until the user is changed with `sealog user`.
 [security.initial_users]
 {initial_user_line("admin", password)}
 """
-
-
-def _certificates(hosts: Sequence[str]) -> dict[str, str]:
-    authority = CertificateAuthority.create()
-    try:
-        server = authority.issue("CN=sealog", list(dict.fromkeys([*hosts, "localhost", "127.0.0.1", "::1"])))
-    except ValueError as error:
-        raise click.ClickException(f"cannot issue a certificate for {', '.join(hosts)}: {error}") from error
-    return {
-        "ca.crt": authority.pem.certificate,
-        "ca.key": authority.pem.key,
-        "server.crt": server.certificate,
-        "server.key": server.key,
-    }
 
 
 def _client_settings(directory: Path, address: str, password: str) -> dict[str, str]:
@@ -128,18 +178,3 @@ def _client_settings(directory: Path, address: str, password: str) -> dict[str, 
             f"ssl.truststore.type=PEM\nssl.truststore.location={authority}\n"
         ),
     }
-
-
-def _write(directory: Path, files: dict[str, str]) -> None:
-    existing = [name for name in files if os.path.lexists(directory / name)]
-    if existing:
-        raise click.ClickException(f"{directory} already has {', '.join(existing)}; nothing was written")
-    try:
-        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        for name, text in files.items():
-            mode = 0o644 if name in PUBLIC_FILES else 0o600
-            descriptor = os.open(directory / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-            with os.fdopen(descriptor, "w", encoding="utf-8") as file:
-                file.write(text)
-    except OSError as error:
-        raise click.ClickException(str(error)) from error

@@ -68,7 +68,7 @@ async def set_user(client: Client, name: str, password_stdin: bool, iterations: 
 @json_option
 @admin_command
 async def delete(client: Client, name: str, yes: bool, as_json: bool) -> None:
-    """Delete the user NAME. Its ACLs stay, and its connections last until they have to authenticate again."""
+    """Delete the user NAME and close its connections. Its ACLs stay."""
     confirm(f"Delete user {name} and its password?", yes)
     await security.delete_user(client, name)
     report(as_json, {"deleted": name}, f"Deleted {name}.")

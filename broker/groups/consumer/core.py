@@ -20,6 +20,7 @@ from uuid import UUID
 from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
 from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.group import (
+    PARTITION_BYTES,
     ConsumerGroup,
     GroupChange,
     SharedAccounting,
@@ -250,10 +251,19 @@ class Core:
         interval_ms = min(self.config_of(group).assignment_interval_ms, effort_ms)
         if group.assigned_ms is not None and self.shared.now_ms < group.assigned_ms + interval_ms:
             return
+        if group.assignment_epoch and not self._has_room(group, sum(counts.values())):
+            return
         for member_id, partitions in self._assign(group, counts).items():
             group.set_target(member_id, partitions)
         group.assigned_ms = self.shared.now_ms
         group.set_header(group.header._replace(assignment_epoch=group.epoch))
+
+    def _has_room(self, group: ConsumerGroup, partitions: int) -> bool:
+        """Return whether the members' owners can pay for a target of this size, and for the assignments that follow."""
+        have = sum(len(numbers) for target in group.target.values() for numbers in target.values())
+        growth_bytes = 2 * PARTITION_BYTES * (partitions - have)
+        owners = dict.fromkeys(member.profile.owner for member in group.members.values())
+        return not any(self.shared.budget.memory_refusal(owner, growth_bytes) for owner in owners)
 
     def _assign(self, group: ConsumerGroup, counts: dict[UUID, int]) -> dict[str, Partitions]:
         subscribed: dict[tuple[frozenset[str], frozenset[str]], frozenset[UUID]] = {}

@@ -6,9 +6,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from cryptography import x509
-from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
 from broker.security.certificates import CertificateAuthority
 from tests.support.broker_process import ServerProcess, free_port
 from tests.support.secure import acl, creations, sealog, upsertions
@@ -49,7 +46,11 @@ class SecureBroker(ServerProcess):
         self.audit_log = directory / f"{name}-audit.log"
         self.admin = ClientSecurity.from_properties(read_properties(str(directory / "admin.properties")))
         lines = (directory / "sealog.toml").read_text().splitlines()
-        text = "\n".join(line for line in lines if not line.startswith(("advertised_listener", "audit_log")))
+        text = "\n".join(
+            line
+            for line in lines
+            if not line.startswith(("advertised_listener", "audit_log", "max_session_ms"))
+        )
         text = text.replace("[security]", f'[security]\naudit_log = "{self.audit_log}"\n{security}')
         if "[security.oauth]" in tables:
             text = text.replace('"PLAIN"]', '"PLAIN", "OAUTHBEARER"]')
@@ -64,9 +65,8 @@ class SecureBroker(ServerProcess):
 
     @property
     def authority(self) -> CertificateAuthority:
-        certificate, key = ((self.directory / name).read_bytes() for name in ("ca.crt", "ca.key"))
-        return CertificateAuthority(
-            x509.load_pem_x509_certificate(certificate), load_pem_private_key(key, None)
+        return CertificateAuthority.load(
+            *((self.directory / name).read_bytes() for name in ("ca.crt", "ca.key"))
         )
 
     def connect(self, security: ClientSecurity | None = None) -> Connection:

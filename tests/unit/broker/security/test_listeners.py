@@ -1,6 +1,7 @@
 """Listener settings, principal mapping, connection limits and client properties."""
 
 import pickle
+import ssl
 
 import pytest
 
@@ -8,6 +9,7 @@ from broker.config.broker_config import Limits, listeners_of, read_settings, val
 from broker.config.sources import ConfigError
 from broker.net.connection_limits import ConnectionLimits
 from broker.security.caller import Caller
+from broker.security.certificates import CertificateAuthority
 from broker.security.tls import PrincipalMapper
 from tests.unit.broker.security.world import Client, World
 from txn.ledger import Ledger, Policy, Resource
@@ -65,6 +67,23 @@ def test_principal_mapping_rules():
     for rule in ("RULE:(/x/", "RULE:a/$2/", "default"):
         with pytest.raises(ValueError, match="principal mapping rule"):
             PrincipalMapper([rule])
+
+
+@pytest.mark.parametrize(
+    ("subject", "in_java"),
+    [
+        (
+            "1.2.840.113549.1.9.1=a@b,2.5.4.5=42,CN=alice",
+            "1.2.840.113549.1.9.1=#1603614062,2.5.4.5=#13023432,CN=alice",
+        ),
+        (r"CN=a=b#c\,d\;,OU=\ \ é\ \ ,2.5.4.12=é", r"CN=a\=b\#c\,d\;,OU=\ \ é\ \ ,2.5.4.12=#0c02c3a9"),
+        ("UID=u+CN=n,DC=example,STREET=s,ST=t,L=l,C=DE", "CN=n+UID=u,DC=example,STREET=s,ST=t,L=l,C=DE"),
+        ("2.5.4.13=" + "x" * 130, "2.5.4.13=#0c8182" + "78" * 130),
+    ],
+)
+def test_a_subject_is_spelled_as_by_java_17(subject, in_java):
+    certificate = CertificateAuthority.create().issue(subject).certificate
+    assert PrincipalMapper.subject_of(ssl.PEM_cert_to_DER_cert(certificate)) == in_java
 
 
 class Connected:

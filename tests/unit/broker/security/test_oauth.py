@@ -125,3 +125,14 @@ def test_rotated_keys_are_fetched_but_not_for_every_unknown_key_id(tmp_path, mon
 def test_keys_are_not_fetched_over_plain_http():
     with pytest.raises(ValueError, match="https"):
         verifier_of("http://issuer.example/jwks")
+
+
+@pytest.mark.parametrize("keys", [[], [{"kty": "unknown"}], [{"kty": "RSA", "n": 1}, None]])
+def test_a_key_set_without_a_usable_key_withdraws_the_old_keys(tmp_path, monkeypatch, keys):
+    provider = IdentityProvider(tmp_path)
+    verifier = verifier_of(provider.jwks.as_uri())
+    verifier.verify(provider.token("alice"))
+    provider.jwks.write_text(json.dumps({"keys": keys}))
+    monkeypatch.setattr(verifier, "_fetched_at", time.monotonic() - 3_600)
+    with pytest.raises(LoginFailed, match="does not name one of"):
+        verifier.verify(provider.token("alice"))

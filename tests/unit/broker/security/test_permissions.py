@@ -12,7 +12,7 @@ from tests.support.raw.every_request import TOPICS, error_codes, every_request
 from tests.support.sim.node import batch
 from tests.unit.broker.security.world import ADDRESS, World
 from wire import codec
-from wire.admin import backups, cluster, layouts, multi_producer, snapshots
+from wire.admin import backups, cluster, layouts, multi_producer, snapshots, tenants
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import message_class
 from wire.errors import ErrorCode
@@ -206,6 +206,8 @@ OFFSET = multi_producer.Offset("other-group", "own-topic", 0, 0)
         (ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=("own-topic", "other-topic")), "topic"),
         (ApiKey.SEALOG_SNAPSHOT, snapshots.TakeSnapshot(topics=("own-topic",), groups=("g",)), "group"),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="own-topic"), None),
+        (ApiKey.SEALOG_TENANTS, tenants.Describe(), None),
+        (ApiKey.SEALOG_TENANTS, tenants.Evict(principal="User:bob"), "cluster"),
         (ApiKey.SEALOG_LAYOUT, layouts.Describe(topic="other-topic"), "topic"),
         (ApiKey.SEALOG_LAYOUT, layouts.Seal(topic="own-topic", partition=0), "topic"),
         (ApiKey.SEALOG_MULTI_PRODUCER, multi_producer.Describe(sink="own-sink"), None),
