@@ -16,7 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Hashable, Iterator, Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Any, Final
+from typing import Final
 
 from wire.errors import ErrorCode, KafkaError
 
@@ -38,6 +38,12 @@ class Resource(StrEnum):
     TOPIC_PATTERNS = "topic_patterns"
     GROUP_SETTINGS = "group_settings"
     PARTITIONS = "partitions"
+    TRANSACTIONAL_IDS = "transactional_ids"
+    OPEN_TRANSACTIONS = "open_transactions"
+    TRANSACTION_MEMORY_BYTES = "transaction_memory_bytes"
+    SINKS = "sinks"
+    MULTI_PRODUCER_TRANSACTIONS = "multi_producer_transactions"
+    ADMIN_REQUESTS = "admin_requests"
     PRODUCER_IDS = "producer_ids"
     AUDIT_BYTES = "audit_bytes"
 
@@ -149,7 +155,10 @@ class Ledger:
 
     def charge(self, resource: Resource, owner: str, amount: int) -> None:
         """Add to what `owner` holds, without a check. A negative amount gives back."""
-        _add(self._held[resource], owner, amount)
+        held = self._held[resource]
+        held[owner] = held.get(owner, 0) + amount
+        if not held[owner]:
+            del held[owner]
         self._total[resource] += amount
         if owner not in self._policy.exempt:
             self._of_tenants[resource] += amount
@@ -203,8 +212,14 @@ class Charges:
     def add(self, resource: Resource, owner: str, amount: int) -> None:
         """Like `Ledger.charge`. It has no effect after `close`."""
         if not self._is_closed:
-            _add(self._amounts, (resource, owner), amount)
+            self._amounts[resource, owner] = left = self._amounts.get((resource, owner), 0) + amount
+            if not left:
+                del self._amounts[resource, owner]
             self.ledger.charge(resource, owner, amount)
+
+    def of(self, resource: Resource, item: Hashable) -> Mapping[str, int]:
+        """Return what `set` has last charged for `item`."""
+        return self._items.get((resource, item), {})
 
     def set(self, resource: Resource, item: Hashable, amounts: Mapping[str, int]) -> None:
         """Replace what is charged for `item`, such as a stored record, with `amounts` by owner."""
@@ -219,10 +234,3 @@ class Charges:
         for (resource, owner), amount in list(self._amounts.items()):
             self.add(resource, owner, -amount)
         self._is_closed = True
-
-
-def _add(amounts: dict[Any, int], key: Hashable, amount: int) -> None:
-    if total := amounts.get(key, 0) + amount:
-        amounts[key] = total
-    else:
-        amounts.pop(key, None)

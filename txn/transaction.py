@@ -102,6 +102,8 @@ class Transaction(Struct, eq=False):
     """The id, for as long as this is its `open` transaction."""
     owner: str = ""
     """The principal whose limit it counts towards. The id may change its owner meanwhile."""
+    charged_bytes: int = 0
+    """See `TransactionTable.charge_memory`."""
     lsn: int = 0
     """The position in the journal that must be durable before the next step."""
     unanswered: int = 0
@@ -220,7 +222,7 @@ class TransactionalId(Struct, eq=False):
     used_ms: int = 0
     """The wall-clock time of the last InitProducerId or end of a transaction."""
     owner: str = ""
-    """The principal that last initialized it, for the limits per principal. Empty if it did not authenticate."""
+    """The principal that last initialized it, who is charged for it. Empty if it did not authenticate."""
 
     early_commit_epoch: int = -1
     """The last epoch in which a commit arrived with no open transaction and was told to retry."""

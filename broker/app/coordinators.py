@@ -12,7 +12,6 @@ from broker.coordinator.expiry import Expiry
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.services import NodeServices
-from broker.coordinator.totals import ShardTotals
 from broker.replicas.changes import NodeChanges
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
@@ -69,7 +68,6 @@ class Coordinators:
             stats=stats,
             metadata_barrier=node.metadata_barrier,
             lacks_deletion=self._lacks_deletion,
-            totals=ShardTotals(self.shards),
             producer_ids=self.producer_ids,
             shard_of=self.shards.number_of,
             shard_leader=node.view.shard_leader,

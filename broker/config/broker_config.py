@@ -69,8 +69,11 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Partitions of one topic. Exceeding it gives INVALID_PARTITIONS."""
     open_transactions: Positive = 20_000
     """Open transactions that one node coordinates. Exceeding it gives POLICY_VIOLATION."""
-    open_transactions_per_principal: Positive = 5_000
-    """Open transactions of one authenticated principal that one node coordinates."""
+    transaction_memory_bytes: Positive = 512 * MIB
+    """The names of transactional ids, the partitions and groups of large transactions, and the members of
+    multi-producer transactions that one node coordinates. Exceeding it gives POLICY_VIOLATION."""
+    multi_producer_transactions: Positive = 10_000
+    """Undecided batches of sinks that one node coordinates. Exceeding it gives POLICY_VIOLATION."""
     producer_ids_per_principal: Positive = 100_000
     """New producer ids per hour that one node gives to one tenant."""
     transactional_ids: Positive = 1_000_000
@@ -107,6 +110,8 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """The metadata string of a committed offset. Exceeding it gives OFFSET_METADATA_TOO_LARGE."""
     snapshots_per_principal: Positive = 64
     """Snapshots that one principal is taking at once. Exceeding it gives THROTTLING_QUOTA_EXCEEDED."""
+    admin_requests: Positive = 32
+    """Requests of the console and the admin API that one node works on at a time. Further ones get status 429."""
     users: Positive = 10_000
     """Stored SCRAM users."""
     acls: Positive = 30_000

@@ -12,15 +12,10 @@ from txn.core.node import TxnConfig
 
 
 def transaction_config(config: BrokerConfig) -> TxnConfig:
-    limits = config.limits
     return TxnConfig(
         max_timeout_ms=config.transaction_max_timeout_ms,
         durable_threshold_ms=config.durable_transaction_threshold_ms,
         two_phase_commit=config.transaction_two_phase_commit,
-        max_open_transactions=limits.open_transactions,
-        max_open_transactions_per_principal=limits.open_transactions_per_principal,
-        max_transactional_ids=limits.transactional_ids,
-        max_sinks=limits.sinks,
     )
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
@@ -31,14 +31,12 @@ class ShardManager:
 
     Attributes:
         on_ended: Called with the numbers of the shards that stop serving, before their stores report any error.
-        open_transactions: Those of each range that serves. Every new transaction adds up their numbers.
     """
 
     def __init__(
         self, scheduler: Scheduler, replica_manager: ReplicaManager, view: RangesView, host: ShardHost
     ) -> None:
         self.on_ended: Callable[[range], None] = lambda _: None
-        self.open_transactions: dict[int, Sized] = {}
         self._scheduler = scheduler
         self._replica_manager = replica_manager
         self._view = view
@@ -190,7 +188,6 @@ class ShardManager:
 
     def _on_serving(self, term: RangeTerm) -> None:
         self._shards |= term.shards
-        self.open_transactions[term.group.number] = term.coordinator.table.by_deadline
         for shard in term.shards.values():
             shard.reconfigure()  # the settings may have changed during the load
         for number in term.numbers:
@@ -210,7 +207,6 @@ class ShardManager:
             del self._term_of[number]
             self._shards.pop(number, None)
             self._notify(number)
-        self.open_transactions.pop(group, None)
         self.on_ended(term.numbers)
         term.end()
 

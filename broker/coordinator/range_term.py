@@ -27,6 +27,7 @@ from txn.coordinator.coordinator import Coordinator
 from txn.coordinator.load import load
 from txn.core.node import Node
 from txn.core.replay import Replay
+from txn.ledger import Charges
 from txn.store import StoreFailed
 from wire.errors import KafkaError
 
@@ -173,7 +174,12 @@ class RangeTerm:
         journal = RangeJournal(self._scheduler, self._range, log_start, host.metadata_index, self._on_broken)
         config = configs.transaction_config(services.settings.current)
         node = Node(
-            config, services.routes, services.totals, services.producer_ids, services.stats, services.shard_of
+            config,
+            services.routes,
+            Charges(services.ledger),
+            services.producer_ids,
+            services.stats,
+            services.shard_of,
         )
         coordinator = Coordinator(journal, self._tasks, node, self.numbers, self.term)
         coordinator.table.end_term = partial(self._scheduler.call_soon, self._on_broken)
@@ -199,4 +205,5 @@ class RangeTerm:
             shard.close()
         self._tasks.end()
         if self.journal is not None:
+            self.coordinator.close()
             self.journal.end()

@@ -14,7 +14,6 @@ from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.exchange import Exchange
 from broker.replicas.view import RangesView
 from raftish.net.rpc import RpcEndpoint
-from txn.core.node import NodeTotals
 from txn.core.stats import TransactionStats
 from txn.ledger import Ledger
 
@@ -35,7 +34,6 @@ class NodeServices:
     new_uuid: Callable[[], UUID]
     rpc: RpcEndpoint
     stats: TransactionStats
-    totals: NodeTotals
     producer_ids: ProducerIds
     routes: Exchange
     shard_of: Callable[[str], int]

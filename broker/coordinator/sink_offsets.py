@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
+from broker.groups.offsets import OFFSET_BYTES
 from broker.groups.pending_offsets import Offsets
 from broker.peers.shards import SinkOffset, SinkOffsetsRequest
 from broker.peers.transactions import Refused
@@ -19,6 +20,7 @@ from raftish.net.rpc import Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import Future, Signal, gather
 from txn.coordinator.coordinator import Coordinator
 from txn.core.identities import InitRequest
+from txn.ledger import Resource
 from txn.multi_producer.state import OFFSETS_MEMBER, GroupOutcome, OutcomeReply, Winner
 from txn.transaction import Identity
 from wire.errors import ErrorCode, KafkaError
@@ -54,6 +56,7 @@ class SinkOffsets:
         shard_leader: Callable[[int], int | None],
     ) -> None:
         self._coordinator = coordinator
+        self._charges = coordinator.charges
         self._scheduler = scheduler
         self._rpc = rpc
         self._shard_of = shard_of
@@ -92,17 +95,27 @@ class SinkOffsets:
                     init = InitRequest(sink + OFFSETS_MEMBER, min(TIMEOUT_MS, max_timeout_ms), owner=owner)
                     chosen.append(await self._vote(sink, batch, attempt, generation, init, offsets))
                 outcome: GroupOutcome = await _result(
-                    lambda done: batches.commit(sink, batch, attempt, chosen, done, fingerprint)
+                    lambda done: batches.commit(sink, batch, attempt, chosen, done, fingerprint, owner)
                 )
             except KafkaError as refused:
                 reply(refused)
             else:
                 reply(outcome)
             finally:
+                self._charges.add(Resource.TRANSACTION_MEMORY_BYTES, owner, -size_bytes)
                 self._busy.discard(sink)
                 self._scheduler.call_soon(self._freed.notify)
 
-        self._scheduler.spawn(run())
+        # The offsets stay in memory while the commit waits for its turn, even if its client disconnects.
+        size_bytes = sum(
+            OFFSET_BYTES + len(one.metadata) for of_group in offsets.values() for one in of_group.values()
+        )
+        size_bytes += sum(OFFSET_BYTES + len(name) for name in [*offsets, *(winner[0] for winner in winners)])
+        if reason := self._charges.ledger.refusal(Resource.TRANSACTION_MEMORY_BYTES, owner, size_bytes):
+            reply(KafkaError(ErrorCode.policy_violation, reason))
+        else:
+            self._charges.add(Resource.TRANSACTION_MEMORY_BYTES, owner, size_bytes)
+            self._scheduler.spawn(run())
 
     async def _vote(
         self,

@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from broker.admin import groups, overview, records, security, seek, topics, transactions
+from broker.admin import groups, overview, records, security, seek, tenants, topics, transactions
 from broker.admin.scan import Filter
 from broker.admin.scan_process import ScanProcess
 from broker.http.payloads import FULL_BYTES, PREVIEW_BYTES, shown
@@ -69,6 +69,14 @@ class _NewTopic(_Input):
     partitions: Count = -1
     replication_factor: Count = -1
     settings: dict[Name, Text] | None = None
+
+
+class _Tenant(_Input):
+    name: Name
+
+
+class _Eviction(_Tenant):
+    block: bool = True
 
 
 class _Growth(_Input):
@@ -275,6 +283,11 @@ ROUTES: Final[dict[tuple[str, str], Operation]] = {
     ),
     ("GET", "quotas"): lambda client, _: security.list_quotas(client),
     ("POST", "quotas"): _with_body(security.Quota, security.alter_quota),
+    ("GET", "tenants"): lambda client, request: tenants.describe(client, request.query.get("name")),
+    ("POST", "tenants/evict"): _with_body(
+        _Eviction, lambda client, body: tenants.evict(client, body.name, block=body.block)
+    ),
+    ("POST", "tenants/readmit"): _with_body(_Tenant, lambda client, body: tenants.readmit(client, body.name)),
     ("GET", "transactions"): lambda client, _: transactions.list_transactions(client),
     ("POST", "transactions/abort"): _abort,
 }

@@ -27,6 +27,7 @@ from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
 from broker.security.visibility import Visibility
 from raftish.net.pending_connections import TlsServer
+from txn.ledger import Ledger, Policy, Resource
 from wire.client.routing import Client, Unavailable
 from wire.errors import ErrorCode, KafkaError
 
@@ -39,8 +40,8 @@ MAX_CONNECTIONS: Final = 128
 TLS_HANDSHAKE_S: Final = 5.0
 MAX_BODY_BYTES: Final = 256 << 10
 """Enough to move a consumer group in about 2,000 partitions."""
-MAX_CONCURRENT_REQUESTS: Final = 16
-"""Of the admin API, and separately of `/metrics`, so that console users cannot starve Prometheus."""
+MAX_SCRAPES: Final = 16
+"""Concurrent requests for `/metrics`. They have their own limit, so that console users cannot starve Prometheus."""
 READINESS_MAX_AGE_MS: Final = 500
 RETRY_S: Final = 1.0
 """The console polls, so it is better served by a quick error than by a long wait."""
@@ -97,7 +98,13 @@ class AdminApplication:
         self._context = context
         self._exporter = Exporter(context)
         self._authenticator = HttpAuthenticator(context.security)
-        self._in_progress = {"api": 0, "metrics": 0}
+        self._access = context.security.authenticator.access
+        self._scrapes = Ledger(
+            Policy(
+                limits={Resource.ADMIN_REQUESTS: MAX_SCRAPES},
+                default_shares={Resource.ADMIN_REQUESTS: MAX_SCRAPES // 4},
+            )
+        )
         config = context.server.node.config
         names = [
             address[0]
@@ -118,12 +125,14 @@ class AdminApplication:
         router = self.app.router
         router.add_get("/health/live", self._live)
         router.add_get("/health/ready", self._ready)
-        router.add_get("/metrics", partial(self._limited, "metrics", self._metrics))
+        router.add_get("/metrics", partial(self._limited, self._scrapes, self._metrics))
         router.add_get("/", self._static)
         router.add_get("/static/{name}", self._static)
         for (method, path), operation in api.ROUTES.items():
             router.add_route(
-                method, f"/api/v1/{path}", partial(self._limited, "api", partial(self._api, path, operation))
+                method,
+                f"/api/v1/{path}",
+                partial(self._limited, self._access.ledger, partial(self._api, path, operation)),
             )
 
     def close(self) -> None:
@@ -164,22 +173,23 @@ class AdminApplication:
 
     async def _limited(
         self,
-        pool: str,
+        ledger: Ledger,
         handler: Callable[[Client, web.Request], Awaitable[web.Response]],
         request: web.Request,
     ) -> web.Response:
         await request.read()  # First, so that a client that sends its body slowly holds no slot.
-        if self._in_progress[pool] >= MAX_CONCURRENT_REQUESTS:
-            raise web.HTTPTooManyRequests(
-                text=f"{MAX_CONCURRENT_REQUESTS} requests are in progress; try again"
-            )
-        self._in_progress[pool] += 1
+        caller, accounts = request[_CALLER], self._access.ledger
+        if accounts.is_tenant(caller.owner) and not accounts.share(Resource.CONNECTIONS, caller.owner):
+            raise web.HTTPForbidden(text=f"{caller.principal} is evicted")
+        if reason := ledger.refusal(Resource.ADMIN_REQUESTS, caller.owner):
+            raise web.HTTPTooManyRequests(text=f"{reason}; try again")
+        ledger.charge(Resource.ADMIN_REQUESTS, caller.owner, 1)
         try:
             transport = BrokerTransport(self._context, request[_CALLER])
             client = Client(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S)
             return await handler(client, request)
         finally:
-            self._in_progress[pool] -= 1
+            ledger.charge(Resource.ADMIN_REQUESTS, caller.owner, -1)
 
     async def _live(self, _: web.Request) -> web.Response:
         return _json({"live": True})

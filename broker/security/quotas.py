@@ -89,6 +89,10 @@ class Quotas:
                 return int(limits[resource])
         return None
 
+    def users_with_share(self, resource: str, share: int) -> list[str]:
+        """Return the users for whom exactly this share is set by name."""
+        return [user for (user, _), limits in self._limits.items() if user and limits.get(resource) == share]
+
     def debt_ms(self, kind: QuotaKind, user: str, client_id: str, now_ms: int) -> int:
         """How long the client has to wait until it is within its quota."""
         found = self._find(kind, user, client_id)

@@ -25,6 +25,9 @@ def node_ledger(config: BrokerConfig, quotas: Quotas, scheduler: Scheduler) -> L
     totals = {one: getattr(limits, one) for one in Resource if hasattr(limits, one)}
     totals[Resource.FETCH_SESSIONS] = config.max_incremental_fetch_session_cache_slots
     shares = {one: max(1, total * limits.tenant_share_percent // 100) for one, total in totals.items()}
+    # Each partition can have a range of its own, with a replica on every node.
+    replicas = max(1, limits.replicas_per_node * limits.tenant_share_percent // 100)
+    shares[Resource.PARTITIONS] = min(shares[Resource.PARTITIONS], replicas)
     shares[Resource.PRODUCER_IDS] = limits.producer_ids_per_principal
     shares[Resource.AUDIT_BYTES] = security.audit_bytes_per_s * WINDOWS_MS[Resource.AUDIT_BYTES] // 1_000
     exempt = set(security.super_users)

@@ -36,8 +36,8 @@ def test_the_checker_notices_a_broker_without_durable_transactions(nodes: int) -
     """A cluster aborts an ordinary transaction only when a majority loses power, which few random plans do in time."""
     configure = fault_point("coordinator.configure-id").function
 
-    def never_durable(self, held, request):
-        configure(self, held, request)
+    def never_durable(self, held, request, named):
+        configure(self, held, request, named)
         held.durable = False
 
     plans = (with_durable_producers(blackout(seed, nodes)) for seed in range(40))

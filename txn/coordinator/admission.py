@@ -14,7 +14,7 @@ from typing import Final
 
 from txn.core.identities import Identities
 from txn.core.journal import Journal, unless_failed
-from txn.core.table import TransactionTable
+from txn.core.table import SMALL_NAME_BYTES, TransactionTable
 from txn.messages import Join, Joined, JoinRefused, Scope, SendToParticipant
 from txn.records import Added, TopicPartition
 from txn.transaction import Reply, Transaction, TransactionalId, may_have_lost, name_bytes
@@ -166,8 +166,12 @@ class Admission:
                 f"the names of a transaction's partitions and groups may take at most {MAX_NAMES_BYTES} bytes"
             )
             raise KafkaError(ErrorCode.policy_violation, message)
+        if size_bytes > SMALL_NAME_BYTES:
+            self._table.check_memory(held, size_bytes)
         transaction = transaction or self._table.begin(held)
         transaction.name_bytes = size_bytes
+        if size_bytes > SMALL_NAME_BYTES or transaction.charged_bytes:
+            self._table.charge_memory(transaction, held.owner)
         transaction.partitions |= partitions
         for group in groups:
             transaction.groups[group] = None

@@ -53,6 +53,7 @@ class Coordinator:
         self.scheduler = scheduler
         self.shards = shards
         self.term = term
+        self.charges = node.charges
         self.stores = ShardStores(journal, node.shard_of)
         self.table = TransactionTable(journal, scheduler, node, shards, term)
         self.protocol = CommitProtocol(journal, scheduler, node, self.table)
@@ -160,6 +161,11 @@ class Coordinator:
     def resume(self) -> None:
         self.protocol.resume()
         self.multi_producer.resume()
+
+    def close(self) -> None:
+        """Give back everything that this coordinator has charged, because its term has ended."""
+        self.table.close()
+        self.charges.close()
 
     def expire_ids(self, before_ms: int) -> bool:
         """See `Identities.expire_some`."""

@@ -43,7 +43,8 @@ def load(coordinator: Coordinator, found: Replay, loss_term: int, *, joins_may_s
             starts. A loss then needs no new producer epochs; see `TransactionalId.needs_new_epoch`.
     """
     journal, is_lost = coordinator.journal, loss_term > found.term
-    coordinator.ids.by_name, coordinator.table.by_key = found.ids, found.transactions
+    coordinator.ids.restore(found.ids)
+    coordinator.table.by_key = found.transactions
     groups = {}
     for _, store in coordinator.stores:
         for path, record in store.scan(keys.TXN_GROUPS):
@@ -55,6 +56,7 @@ def load(coordinator: Coordinator, found: Replay, loss_term: int, *, joins_may_s
         group = groups.get(transaction.membership[:2]) if transaction.membership is not None else None
         if changes := _recover(transaction, held, group, is_lost):
             journal.add(*changes)
+        coordinator.table.charge_memory(transaction, held.owner if held is not None else "")
         if group is not None and transaction.state in (OPEN, PREPARING):
             _add_member(group, transaction)
     for name, latest in {one.transactional_id: one for one in transactions}.items():

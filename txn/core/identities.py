@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -11,6 +12,7 @@ from storage.io.clock import Scheduler
 from txn.core.commit_protocol import CommitProtocol
 from txn.core.journal import Journal, unless_failed
 from txn.core.node import Node
+from txn.ledger import Resource
 from txn.records import IdExpired
 from txn.store import StoreFailed
 from txn.transaction import AbortCause, Identity, IdentityReply, Transaction, TransactionalId
@@ -60,6 +62,23 @@ class Identities:
 
     def __len__(self) -> int:
         return len(self.by_name)
+
+    def restore(self, ids: dict[str, TransactionalId]) -> None:
+        """Take over the ids that the load has found."""
+        self.by_name = ids
+        names: defaultdict[str, list[str]] = defaultdict(list)
+        for held in ids.values():
+            names[held.owner].append(held.name)
+        for owner, owned in names.items():
+            self._charge(owner, owned, 1)
+
+    def _check_room(self, request: InitRequest) -> None:
+        self._node.charges.ledger.check(Resource.TRANSACTIONAL_IDS, request.owner)
+        self._node.charges.ledger.check(Resource.TRANSACTION_MEMORY_BYTES, request.owner, len(request.name))
+
+    def _charge(self, owner: str, names: list[str], sign: int) -> None:
+        self._node.charges.add(Resource.TRANSACTIONAL_IDS, owner, sign * len(names))
+        self._node.charges.add(Resource.TRANSACTION_MEMORY_BYTES, owner, sign * sum(map(len, names)))
 
     def holder(self, name: str, producer_id: int, epoch: int, *, aborting: bool = False) -> TransactionalId:
         """Return the id's state after checking that the caller is its current producer.
@@ -161,11 +180,7 @@ class Identities:
 
     def _register(self, request: InitRequest, named: tuple[int, int] | None, reply: IdentityReply) -> None:
         node, name = self._node, request.name
-        if node.totals.transactional_ids() >= node.config.max_transactional_ids:
-            raise KafkaError(
-                ErrorCode.policy_violation,
-                f"this broker has reached its limit of {node.config.max_transactional_ids} transactional ids",
-            )
+        self._check_room(request)
         if not node.producer_ids.is_available:
             again = partial(self.init_producer, request, reply)
             # Through the scheduler, which drops the call if this coordinator is deposed meanwhile.
@@ -175,6 +190,7 @@ class Identities:
             return
         producer_id = node.producer_ids.take(request.owner)
         held = self.by_name[name] = TransactionalId(name, node.shard_of(name), producer_id, 0, 0)
+        self._charge(request.owner, [name], 1)
         self._configure(held, request, named)
         self.store_and_answer(held, reply)
 
@@ -190,6 +206,10 @@ class Identities:
     def _reinitialize(
         self, held: TransactionalId, request: InitRequest, named: tuple[int, int] | None, reply: IdentityReply
     ) -> None:
+        if request.owner != held.owner:
+            self._check_room(request)
+            self._charge(held.owner, [held.name], -1)
+            self._charge(request.owner, [held.name], 1)
         transaction = held.open
         kept = transaction if request.keep_prepared and held.two_phase and not held.lost else None
         # A fenced producer's EndTxn must not be taken for a retry and receive its successor's identity.
@@ -220,6 +240,7 @@ class Identities:
                 held.used_ms = self._scheduler.now_ms()
             else:
                 del self.by_name[held.name]
+                self._charge(held.owner, [held.name], -1)
                 self._journal.add(IdExpired(held.name))
                 self._journal.flush_now()
         return bool(unswept)

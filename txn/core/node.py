@@ -8,6 +8,7 @@ from typing import Protocol
 
 from txn.core.fanout import Routes
 from txn.core.stats import TransactionStats
+from txn.ledger import Charges
 from wire.errors import KafkaError
 
 
@@ -20,28 +21,9 @@ class TxnConfig:
     """Producers with a transaction timeout above this get durable transactions (`TransactionalId.durable`)."""
     two_phase_commit: bool = False
     """Whether producers may request two-phase commit (KIP-939), whose transactions never time out."""
-    max_open_transactions: int = 20_000
-    max_open_transactions_per_principal: int = 5_000
-    max_transactional_ids: int = 1_000_000
-    max_sinks: int = 100_000
     max_partitions_per_transaction: int = 20_000
-    max_multi_producer_transactions: int = 10_000
     max_multi_producer_members: int = 100_000
     max_multi_producer_timeout_ms: int = 86_400_000
-
-
-class NodeTotals(Protocol):
-    """Sums over all shards on this node. Limits apply to these, so they do not depend on the number of shards."""
-
-    def transactional_ids(self) -> int: ...
-
-    def open_transactions(self) -> int: ...
-
-    def open_transactions_of(self, owner: str) -> int: ...
-
-    def multi_producer_transactions(self) -> int: ...
-
-    def sinks(self) -> int: ...
 
 
 class ProducerIdSource(Protocol):
@@ -61,11 +43,12 @@ class ProducerIdSource(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """What the coordinators of one node share."""
+    """What a coordinator uses of its node."""
 
     config: TxnConfig
     routes: Routes
-    totals: NodeTotals
+    charges: Charges
+    """This coordinator's own. `Coordinator.close` gives them back."""
     producer_ids: ProducerIdSource
     stats: TransactionStats
     shard_of: Callable[[str], int]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
@@ -12,6 +11,7 @@ from storage.io.histogram import stopwatch
 from txn import keys
 from txn.core.journal import STALL_RETRY_MS, Journal
 from txn.core.node import Node
+from txn.ledger import Ledger, Resource
 from txn.records import Deleted, Header
 from txn.transaction import NEVER_MS, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
@@ -20,6 +20,13 @@ MAX_TIMER_MS: Final = 60_000
 """The deadline timer fires at least this often, in case the wall clock jumps."""
 SPARE_SEQS: Final = 1 << 20
 """A term ends with this many txn_seqs left, far more than transactions can begin until it has ended."""
+SMALL_NAME_BYTES: Final = 2_048
+"""Up to this `Transaction.name_bytes`, the limit on open transactions bounds their memory."""
+_OPEN, _MEMORY = Resource.OPEN_TRANSACTIONS, Resource.TRANSACTION_MEMORY_BYTES
+
+
+def _memory_bytes(name_bytes: int) -> int:
+    return 1_024 + 8 * name_bytes
 
 
 class TransactionTable:
@@ -28,7 +35,6 @@ class TransactionTable:
     Attributes:
         by_key: Every transaction that has a record.
         by_deadline: (deadline, key, transaction) of those that are open or ending, sorted.
-        by_owner: How many of those each authenticated principal has.
         on_deadline: Called with each of those that is past its deadline (T9).
         end_term: Called once, when the term's txn_seqs are about to run out. A later term has new ones.
     """
@@ -36,12 +42,13 @@ class TransactionTable:
     def __init__(self, journal: Journal, scheduler: Scheduler, node: Node, shards: range, term: int) -> None:
         self.by_key: dict[keys.TxnKey, Transaction] = {}
         self.by_deadline: list[tuple[int, keys.TxnKey, Transaction]] = []
-        self.by_owner: Counter[str] = Counter()
         self.on_deadline: Callable[[Transaction], None] = lambda _: None
         self.end_term: Callable[[], None] = lambda: None
         self._journal = journal
         self._scheduler = scheduler
         self._node = node
+        self._ledger = node.charges.ledger
+        """Open transactions bypass `Charges` to save calls, so `close` gives them back."""
         self._first_seqs = {shard: keys.first_seq(shard, term) for shard in shards}
         self._seqs_of_term = len(keys.seqs_of_term(0, term))
         self._begun = 0
@@ -58,7 +65,13 @@ class TransactionTable:
 
     def begin(self, held: TransactionalId) -> Transaction:
         """Begin a transaction for an id that has none. Raises KafkaError with POLICY_VIOLATION at a limit."""
-        self._check_limits(held.owner)
+        if self._begun >= self._seqs_of_term:
+            # The next number would name another term or shard, whose coordinator would call the transaction aborted.
+            raise KafkaError(
+                ErrorCode.policy_violation, "the coordinator shard has used up its transaction numbers"
+            )
+        if self._ledger.room(_OPEN, held.owner) < 1:
+            self._ledger.check(_OPEN, held.owner)
         now_ms = self._scheduler.now_ms()
         deadline_ms = NEVER_MS if held.two_phase else now_ms + held.timeout_ms
         key = held.producer_id, held.epoch, self._first_seqs[held.shard] + self._begun
@@ -71,27 +84,29 @@ class TransactionTable:
         self.attach(transaction, held)
         return transaction
 
-    def _check_limits(self, owner: str) -> None:
-        config, totals = self._node.config, self._node.totals
-        if self._begun >= self._seqs_of_term:
-            # The next number would name another term or shard, whose coordinator would call the transaction aborted.
-            problem = "the coordinator shard has used up its transaction numbers"
-        elif totals.open_transactions() >= config.max_open_transactions:
-            problem = f"this broker has reached its limit of {config.max_open_transactions} open transactions"
-        elif owner and totals.open_transactions_of(owner) >= config.max_open_transactions_per_principal:
-            problem = (
-                f"{owner} has its limit of {config.max_open_transactions_per_principal} transactions open"
-            )
-        else:
-            return
-        raise KafkaError(ErrorCode.policy_violation, problem)
+    def check_memory(self, held: TransactionalId, name_bytes: int) -> None:
+        """Raise KafkaError with POLICY_VIOLATION unless the id's transaction may grow to these `name_bytes`."""
+        charged = (
+            self._node.charges.of(_MEMORY, held.open.key).get(held.owner, 0) if held.open is not None else 0
+        )
+        self._ledger.check(_MEMORY, held.owner, _memory_bytes(name_bytes) - charged)
+
+    def charge_memory(self, transaction: Transaction, owner: str) -> None:
+        """Charge for a large transaction, or for a member, which outlives its vote, until its record is deleted."""
+        if transaction.name_bytes > SMALL_NAME_BYTES or transaction.membership is not None:
+            transaction.charged_bytes = _memory_bytes(transaction.name_bytes)
+            self._node.charges.set(_MEMORY, transaction.key, {owner: transaction.charged_bytes})
+
+    def close(self) -> None:
+        for _, _, transaction in self.by_deadline:
+            self._ledger.charge(_OPEN, transaction.owner, -1)
+        self._ledger = Ledger()  # Callbacks of the ended term must not change the node's accounts.
 
     def attach(self, transaction: Transaction, held: TransactionalId) -> None:
         """Make this the id's open transaction."""
         held.open, transaction.holder = transaction, held
-        if held.owner:
-            transaction.owner = held.owner
-            self.by_owner[held.owner] += 1
+        transaction.owner = held.owner
+        self._ledger.charge(_OPEN, held.owner, 1)
         insort(self.by_deadline, (transaction.deadline_ms, transaction.key, transaction))
         if transaction.deadline_ms < self._timer_at_ms:
             self._set_timer(transaction.deadline_ms)
@@ -99,10 +114,7 @@ class TransactionTable:
     def detach(self, transaction: Transaction, held: TransactionalId) -> None:
         """Undo `attach` for a transaction that has ended."""
         held.open = transaction.holder = None
-        if owner := transaction.owner:
-            self.by_owner[owner] -= 1
-            if not self.by_owner[owner]:
-                del self.by_owner[owner]
+        self._ledger.charge(_OPEN, transaction.owner, -1)
         del self.by_deadline[bisect_left(self.by_deadline, (transaction.deadline_ms, transaction.key))]
 
     def set_deadline(self, transaction: Transaction, deadline_ms: int) -> None:
@@ -117,7 +129,8 @@ class TransactionTable:
         """Delete the records of transactions that all their participants have resolved."""
         deleted = [one.key for one in transactions]
         for key in deleted:
-            del self.by_key[key]
+            if self.by_key.pop(key).charged_bytes:
+                self._node.charges.set(_MEMORY, key, {})
         self._journal.add(Deleted(deleted))
 
     def _set_timer(self, at_ms: int) -> None:

@@ -72,6 +72,8 @@ class MultiProducerTransaction:
     """The members whose votes a new coordinator has yet to decide. `busy` is set meanwhile."""
     busy: bool = False
     waiting: list[Callable[[], None]] = field(default_factory=list)
+    owner: str = ""
+    """The principal that opened it, who is charged for it."""
 
     @property
     def key(self) -> str:
@@ -133,6 +135,7 @@ class MultiProducerTransaction:
             "deadline_ms": self.deadline_ms,
             "superseded": sorted(self.superseded),
             "winners": [list(winner) for winner in self.winners],
+            "owner": self.owner,
         }
 
     @classmethod
@@ -149,6 +152,7 @@ class MultiProducerTransaction:
             GroupState(record["state"]),
             set(record["superseded"]),
             [(name, producer_id, epoch) for name, producer_id, epoch in record["winners"]],
+            owner=record.get("owner", ""),
         )
 
     def is_winner(self, transaction: Transaction) -> bool:

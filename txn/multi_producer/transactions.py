@@ -25,6 +25,7 @@ from txn.core.identities import Identities, refusals
 from txn.core.journal import STALL_RETRY_MS, Journal, ShardStores, unless_failed
 from txn.core.node import Node
 from txn.core.table import MAX_TIMER_MS, TransactionTable
+from txn.ledger import Resource
 from txn.multi_producer.state import (
     OFFSETS_MEMBER,
     GroupOutcome,
@@ -38,6 +39,8 @@ from txn.store import Delete, LimitExceeded, Op, Put
 from txn.transaction import AbortCause, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
+ATTEMPT_BYTES = 1_024
+"""The memory of a superseded attempt's name."""
 SINKS_PER_STEP = 1_000
 """How many sinks the expiry inspects in one event-loop iteration."""
 
@@ -61,11 +64,9 @@ class MultiProducerTransactions:
         self._table = table
         self._protocol = protocol
         self._ids = ids
-        self._max_groups = node.config.max_multi_producer_transactions
-        self._max_sinks = node.config.max_sinks
         self._max_members = node.config.max_multi_producer_members
         self._max_timeout_ms = node.config.max_multi_producer_timeout_ms
-        self._totals = node.totals
+        self._charges = node.charges
         protocol.on_abort = self._forget_member
         self._paused_commits: list[Callable[[], None]] = []
         self._unswept: list[tuple[int, str | None]] = []
@@ -76,6 +77,11 @@ class MultiProducerTransactions:
     def restore(self, groups: Iterable[MultiProducerTransaction]) -> None:
         """Load the undecided multi-producer transactions that recovery found, with their members."""
         self._groups.update(((group.sink, group.batch), group) for group in groups)
+        for group in self:
+            self._charge(group)
+        for _, store in self._stores:
+            for key, record in store.scan(keys.SINKS):
+                self._charges.set(Resource.SINKS, key, {record.value.get("owner", ""): 1})
         self._arm_timer()
 
     # -- queries
@@ -89,10 +95,6 @@ class MultiProducerTransactions:
         return GroupOutcome(
             value["batch"], value["attempt"], value["members"], True, value.get("fingerprint", "")
         )
-
-    def sink_count(self) -> int:
-        """Return the number of sinks whose last committed batch is remembered."""
-        return sum(store.count(keys.SINKS) for _, store in self._stores)
 
     def _forget_member(self, transaction: Transaction) -> None:
         if transaction.membership is not None:
@@ -153,12 +155,14 @@ class MultiProducerTransactions:
                 held.waiting.append(again)
                 return
             self._check_time(timeout_ms)
+            self._table.check_memory(held, held.open.name_bytes if held.open is not None else 0)
             if group is not None and group.attempt != attempt:
                 group.check_supersedes(attempt, generation)
+                self._charges.ledger.check(Resource.TRANSACTION_MEMORY_BYTES, group.owner, ATTEMPT_BYTES)
                 self._supersede(group, attempt, generation, timeout_ms, again)
                 return
             if group is None:
-                group = self._open(sink, batch, attempt, generation, timeout_ms)
+                group = self._open(sink, batch, attempt, generation, timeout_ms, held.owner)
             self._join(group, held)
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
             if held.durable:
@@ -187,20 +191,14 @@ class MultiProducerTransactions:
             )
 
     def _open(
-        self, sink: str, batch: int, attempt: str, generation: int, timeout_ms: int
+        self, sink: str, batch: int, attempt: str, generation: int, timeout_ms: int, owner: str
     ) -> MultiProducerTransaction:
-        if self._totals.multi_producer_transactions() >= self._max_groups:
-            raise KafkaError(
-                ErrorCode.policy_violation,
-                f"this broker has reached its limit of {self._max_groups} multi-producer transactions",
-            )
+        self._charges.ledger.check(Resource.MULTI_PRODUCER_TRANSACTIONS, owner)
         # Checked here and not at the commit, so that no batch is refused after its members have written.
-        if self.last_done(sink) is None and self._totals.sinks() >= self._max_sinks:
-            raise KafkaError(
-                ErrorCode.policy_violation, f"this broker has reached its limit of {self._max_sinks} sinks"
-            )
+        if self.last_done(sink) is None:
+            self._charges.ledger.check(Resource.SINKS, owner)
         deadline_ms = self._scheduler.now_ms() + timeout_ms
-        group = MultiProducerTransaction(sink, batch, attempt, generation, deadline_ms)
+        group = MultiProducerTransaction(sink, batch, attempt, generation, deadline_ms, owner=owner)
         self._put(group)
         self._groups[sink, batch] = group
         self._arm_timer()
@@ -228,6 +226,7 @@ class MultiProducerTransactions:
                 f"a multi-producer transaction may have at most {self._max_members} members",
             )
         transaction.membership = wanted
+        self._table.charge_memory(transaction, held.owner)
         self._table.set_deadline(transaction, max(transaction.deadline_ms, group.deadline_ms))
         group.members[transaction.key] = transaction
         self._journal.add(transaction.header())
@@ -259,6 +258,7 @@ class MultiProducerTransactions:
         winners: Sequence[Winner],
         reply: OutcomeReply,
         fingerprint: str = "",
+        owner: str = "",
     ) -> None:
         """Commit exactly the `winners`, in one conditional write.
 
@@ -271,7 +271,7 @@ class MultiProducerTransactions:
         if self._is_done(sink, batch, reply):
             return
         group = self._groups.get((sink, batch))
-        again = partial(self.commit, sink, batch, attempt, winners, reply, fingerprint)
+        again = partial(self.commit, sink, batch, attempt, winners, reply, fingerprint, owner)
         if self._protocol.is_paused:
             self._paused_commits.append(again)
             return
@@ -280,7 +280,7 @@ class MultiProducerTransactions:
             return
         with refusals(reply):
             if group is None and not winners:
-                group = self._open(sink, batch, attempt, 0, self._max_timeout_ms)
+                group = self._open(sink, batch, attempt, 0, self._max_timeout_ms, owner)
             elif group is not None and not winners and not group.attempt and attempt not in group.superseded:
                 # An empty batch has no members to enlist, so the commit itself starts the attempt after an aborted
                 # one.
@@ -362,14 +362,19 @@ class MultiProducerTransactions:
         fingerprint: str,
     ) -> int:
         now_ms = self._scheduler.now_ms()
+        key = keys.sink(group.sink)
+        owner = next(iter(self._charges.of(Resource.SINKS, key)), group.owner)
         done = {
             "batch": group.batch,
             "attempt": group.attempt,
             "members": members,
             "fingerprint": fingerprint,
             "done_ms": now_ms,
+            "owner": owner,
         }
-        return self._put(group, [Put(keys.sink(group.sink), done)])
+        lsn = self._put(group, [Put(key, done)])
+        self._charges.set(Resource.SINKS, key, {owner: 1})
+        return lsn
 
     def abort(self, sink: str, batch: int, attempt: str, reply: OutcomeReply) -> None:
         """Abort an attempt's members. Another attempt may follow. A committed batch only returns its outcome."""
@@ -451,6 +456,8 @@ class MultiProducerTransactions:
             # Each member's outcome precedes this deletion in the journal.
             self._stores.of(group.sink).apply([Delete(group.key)])
             del self._groups[group.sink, group.batch]
+            for resource in (Resource.MULTI_PRODUCER_TRANSACTIONS, Resource.TRANSACTION_MEMORY_BYTES):
+                self._charges.set(resource, group.key, {})
         group.resume()
 
     def expire_sinks(self, before_ms: int) -> bool:
@@ -466,12 +473,24 @@ class MultiProducerTransactions:
             found = dict(store.scan(keys.SINKS, after, SINKS_PER_STEP))
             undecided = {keys.sink(sink) for sink, _ in self._groups}
             idle = [key for key, record in found.items() if record.value["done_ms"] < before_ms]
-            store.apply([Delete(key) for key in idle if key not in undecided])
+            expired = [key for key in idle if key not in undecided]
+            store.apply(list(map(Delete, expired)))
+            for key in expired:
+                self._charges.set(Resource.SINKS, key, {})
             if len(found) == SINKS_PER_STEP:
                 unswept.append((shard, max(found)))
         return bool(unswept)
 
     # -- deadlines
+
+    def evict(self, owner: str) -> int:
+        """Let the deadlines of an owner's undecided multi-producer transactions pass now. Returns their number."""
+        owned = [group for group in self if group.owner == owner and group.state is GroupState.OPEN]
+        for group in owned:
+            group.deadline_ms = self._scheduler.now_ms()
+            self._put(group)
+        self._arm_timer()
+        return len(owned)
 
     def expire(self) -> None:
         """Abort the multi-producer transactions that are past their deadline. The sinks' last outcomes are kept."""
@@ -503,4 +522,11 @@ class MultiProducerTransactions:
         """Write the record and `more` in one batch, conditional on the record's version, and return the lsn."""
         store = self._stores.of(group.sink)
         group.version = store.apply([Put(group.key, group.record(), group.version), *more]).lsn
+        self._charge(group)
         return group.version
+
+    def _charge(self, group: MultiProducerTransaction) -> None:
+        self._charges.set(Resource.MULTI_PRODUCER_TRANSACTIONS, group.key, {group.owner: 1})
+        self._charges.set(
+            Resource.TRANSACTION_MEMORY_BYTES, group.key, {group.owner: ATTEMPT_BYTES * len(group.superseded)}
+        )

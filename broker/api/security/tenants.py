@@ -12,6 +12,7 @@ from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
 from broker.security.caller import ANONYMOUS, owner_of
 from txn.ledger import UNLIMITED, Resource
+from txn.transaction import OPEN
 from wire.admin import tenants
 from wire.errors import ErrorCode, KafkaError
 
@@ -30,6 +31,8 @@ def handle(node: NodeContext, call: Call, request: tenants.Request) -> Steps[Non
 def _describe(node: NodeContext, principal: str | None) -> Steps[tenants.Response]:
     ledger = node.access.ledger
     held = {(resource, owner): amount for resource, owner, amount in ledger.usage()}
+    for user in node.access.quotas.users_with_share(Resource.CONNECTIONS, 0):
+        held.setdefault((Resource.CONNECTIONS, owner_of(f"User:{user}")), 0)
     accounts = [(one, owner_of(principal)) for one in Resource] if principal else list(held | ledger.refusals)
     usage = []
     for resource, owner in accounts:
@@ -71,19 +74,41 @@ def _evict(node: NodeContext, call: Call, request: tenants.Evict) -> Steps[tenan
         )
     for shard in shards:
         ended["group member"] += yield from _remove_members(shard, owner)
+    for shard in {one.coordinator: one for one in shards}.values():
+        ended["transaction"] += yield from _abort_transactions(shard, owner)
+    for shard in shards:
+        # If this fails, the shard has ended, which closes the caller's connection.
+        journal = shard.coordinator.journal
+        yield from result_of(partial(journal.when_durable, journal.lsn))
     return tenants.Response(ended=dict(ended))
 
 
 def _remove_members(shard: CoordinatorShard, owner: str) -> Steps[int]:
     total = 0
     for group_id in shard.groups.group_ids():
-        while not shard.is_active_leader:
-            yield pause(shard.scheduler)
+        yield from _await_writable(shard)
         count = shard.groups.evict(group_id, owner, shard.scheduler.monotonic_ms())
         shard.arm_group_timer()
         total += count
-        yield 10 + count * _END_COST_US
-    if total:
-        # If this fails, the shard has ended, which closes the caller's connection.
-        yield from result_of(partial(shard.store.when_durable, shard.store.lsn))
+        yield count * _END_COST_US
     return total
+
+
+def _abort_transactions(shard: CoordinatorShard, owner: str) -> Steps[int]:
+    """Abort those of the shard's whole coordinator. Only its external coordinator may end a two-phase commit."""
+    coordinator, total = shard.coordinator, 0
+    for one in coordinator.table:
+        yield from _await_writable(shard)
+        if one.owner == owner and one.state is OPEN and one.holder is not None and not one.holder.two_phase:
+            # The reply would wait for all participants, and a refusal means that the transaction is ending anyway.
+            coordinator.abort_by_administrator(one.key, lambda _: None)
+            total += 1
+            yield _END_COST_US
+    yield from _await_writable(shard)
+    return total + coordinator.multi_producer.evict(owner)
+
+
+def _await_writable(shard: CoordinatorShard) -> Steps[None]:
+    yield 5
+    while not shard.is_active_leader:
+        yield pause(shard.scheduler)

@@ -50,7 +50,9 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
                 owner=call.caller.owner,
             )
         case messages.Commit():
-            groups.commit(*at, list(map(_winner, request.members)), reply, request.fingerprint)
+            groups.commit(
+                *at, list(map(_winner, request.members)), reply, request.fingerprint, call.caller.owner
+            )
         case messages.Abort():
             groups.abort(*at, reply)
         case messages.Extend():

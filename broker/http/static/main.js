@@ -19,7 +19,7 @@ const ROUTES = [
   [/^\/groups$/, groupsPage],
   [/^\/groups\/(?<group>[^/]+)$/, groupPage],
   [/^\/transactions$/, transactionsPage],
-  [/^\/security(\/(?<tab>users|acls|quotas))?$/, securityPage],
+  [/^\/security(\/(?<tab>users|acls|quotas|tenants))?$/, securityPage],
 ];
 const notFoundPage = {
   title: () => "Not found",

@@ -4,6 +4,7 @@ import { get, post } from "./api.js";
 import { actions, badge, button, card, confirmAction, empty, filterBox, h, heading, muted, table, tabs } from "./dom.js";
 import { bytes, plural } from "./format.js";
 import { checkbox, field, fields, input, numberOr, select } from "./forms.js";
+import { tenantsTab } from "./tenants.js";
 
 const OPERATIONS = {
   TOPIC: ["READ", "WRITE", "DESCRIBE", "CREATE", "DELETE", "ALTER", "DESCRIBE_CONFIGS", "ALTER_CONFIGS", "ALL"],
@@ -103,7 +104,7 @@ const TABS = {
       ["", (one) => actions(
         h("a", { href: `#/security/acls?filter=${encodeURIComponent(`user:${one.name.toLowerCase()}`)}` }, "Permissions"),
         button("Change password", () => editUser(view, one)),
-        deleteButton(view, `the user ${one.name}`, "It can no longer log in. Its ACLs and quotas stay.", "users/delete", { name: one.name }))],
+        deleteButton(view, `the user ${one.name}`, "It is disconnected and can no longer log in. Its ACLs and quotas stay.", "users/delete", { name: one.name }))],
     ],
   },
   acls: {
@@ -121,6 +122,8 @@ const TABS = {
   },
   quotas: {
     label: "Quotas", noun: "quota", add: ["Add quota", editQuota], text: (one) => describeEntity(one.entity),
+    // An entry that has only shares belongs under Tenants.
+    rowsOf: (all) => all.filter(({ limits }) => Object.keys(LIMITS).some((key) => key in limits)),
     hint: "A quota limits what a user or a client id may use of each node.",
     columns: (view) => [
       ...Object.entries(ENTITIES).map(([kind, label]) =>
@@ -129,15 +132,17 @@ const TABS = {
       ["", (one) => actions(
         button("Edit", () => editQuota(view, one)),
         deleteButton(view, `the quota of ${describeEntity(one.entity)}`, "A less specific quota applies instead, if there is one.", "quotas",
-          { entity: one.entity, limits: Object.fromEntries(Object.keys(one.limits).map((key) => [key, null])) }))],
+          { entity: one.entity, limits: Object.fromEntries(Object.keys(LIMITS).map((key) => [key, null])) }))],
     ],
   },
+  tenants: tenantsTab,
 };
 
-function listing({ noun, add: [action, open], text, hint, columns }, rows, view) {
-  return card(plural(rows.length, noun), [filterBox(view, `Filter ${noun}s`), button(action, () => open(view), "primary")],
+function listing({ noun, add: [action, open] = [], text, hint, columns, rowsOf = (all) => all, id = (one) => JSON.stringify(one) }, loaded, view) {
+  const rows = rowsOf(loaded);
+  return card(plural(rows.length, noun), [filterBox(view, `Filter ${noun}s`), action && button(action, () => open(view), "primary")],
     table(columns(view), rows.filter((one) => text(one).toLowerCase().includes(view.state.filter ?? "")), {
-      id: (one) => JSON.stringify(one),
+      id,
       otherwise: rows.length ? empty(`No ${noun} matches the filter`) : empty(`No ${noun}s yet`, hint),
     }));
 }
@@ -150,6 +155,7 @@ export const securityPage = {
     heading("Security", "Who may log in, what they may do, and how much they may use."),
     tabs(Object.entries(TABS).map(([name, { label }]) => [label, `#/security/${name}`, name === tab])),
     h("div", { "data-id": tab },
+      rows && TABS[tab].notices?.(rows),
       failure ? h("div", { class: "card" }, empty(`${TABS[tab].label} are not available`, failure.message)) : listing(TABS[tab], rows, view)),
   ],
 };

@@ -153,17 +153,27 @@ class Routes(Exchange):
 
 
 class Node(Constant):
-    """`NodeTotals` that never reach a limit, and a `ProducerIdSource` that gives each id its `producer_id`."""
+    """`Charges` and their `Ledger`, which never reach a limit, and a `ProducerIdSource` of each id's `producer_id`."""
 
     is_available = True
 
     def take(self, owner: str) -> int:
         return producer_id(owner)
 
-    def transactional_ids(self, *_: str) -> int:
-        return 0
+    @property
+    def ledger(self) -> Node:
+        return self
 
-    open_transactions = open_transactions_of = multi_producer_transactions = sinks = transactional_ids
+    def room(self, *_: object) -> int:
+        return 1
+
+    def of(self, *_: object) -> dict[str, int]:
+        return {}
+
+    def check(self, *_: object) -> None:
+        return
+
+    add = charge = set = check
 
 
 class ShardLeader(Leader):

@@ -222,6 +222,14 @@ def test_a_topic_is_created_changed_and_deleted(site: Site, page: Page) -> None:
     assert "made" not in [one["name"] for one in site.api("topics")]
 
 
+def test_a_tenant_is_evicted_and_readmitted(site: Site, page: Page) -> None:
+    site.api("tenants/evict", {"name": "ann"})
+    page.goto(f"{site.url}/#/security/tenants?filter=user:ann")
+    expect(page.get_by_text("Evicted", exact=True).first).to_be_visible()
+    submit(page, "Readmit")
+    assert site.api("quotas") == []
+
+
 def test_users_acls_and_quotas_are_edited(site: Site, page: Page) -> None:
     page.goto(f"{site.url}/#/security")
     user = {"name": "ann", "password": "secret", "repeated": "secret"}

@@ -166,6 +166,8 @@ def test_every_change_needs_its_permission_and_is_audited_without_secrets(
         ("acls", [acl]),
         ("acls/delete", [acl]),
         ("quotas", {"entity": {"user": name}, "limits": {"producer_byte_rate": 1000}}),
+        ("tenants/evict", {"name": name}),
+        ("tenants/readmit", {"name": name}),
     ):
         for authorization, expected in ((viewer, 403), (node.as_admin, 200)):
             status, answer = node.http(f"/api/v1/{path}", authorization, body)
@@ -193,6 +195,23 @@ def test_records_and_offsets_that_the_command_writes_are_audited(nodes: list[Nod
         one["api"] for one in map(json.loads, lines) if one["event"] == "change"
     }
     assert "hunter2" not in "".join(lines)
+
+
+def test_the_admin_api_applies_a_tenants_share_and_its_eviction(nodes: list[Node]) -> None:
+    node = nodes[0]
+    node.add_user("greedy")
+
+    def await_status(expected: int) -> None:
+        until(
+            lambda: node.http("/api/v1/tenants?name=greedy", basic("greedy"))[0] == expected,
+            f"status {expected}",
+        )
+
+    await_status(200)
+    node.cli("tenant", "share", "--user", "greedy", "admin_requests=0")
+    await_status(429)
+    assert node.http("/api/v1/tenants/evict", node.as_admin, {"name": "greedy"})[0] == 200
+    await_status(403)
 
 
 def test_metrics_name_only_what_the_caller_may_describe(nodes: list[Node]) -> None:

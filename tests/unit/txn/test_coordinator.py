@@ -16,6 +16,7 @@ from txn.core.identities import InitRequest
 from txn.core.node import Node, TxnConfig
 from txn.core.replay import Replay
 from txn.core.stats import TransactionStats
+from txn.ledger import Charges, Ledger
 from txn.messages import RETRY_MS, Committed, Join, Prepare, Resolve, Resolved, Scope, Vote
 from txn.multi_producer.state import GroupState, MultiProducerTransaction
 from txn.records import Header, Loaded, Membership, Moved, State, StoreBatch
@@ -55,8 +56,14 @@ class World:
         self.scheduler, self.sent, self.replies = SimScheduler(start_ms=0), [], []
         self.journal = Journal(self.scheduler)
         routes = SimpleNamespace(locate=lambda joined: (joined.id,), send=self.sent.append)
-        totals = Mock(open_transactions=lambda: 0)
-        node = Node(TxnConfig(two_phase_commit=True), routes, totals, Mock(), TransactionStats(), lambda _: 0)
+        node = Node(
+            TxnConfig(two_phase_commit=True),
+            routes,
+            Charges(Ledger()),
+            Mock(),
+            TransactionStats(),
+            lambda _: 0,
+        )
         self.coordinator = Coordinator(self.journal, self.scheduler, node, range(1), 2)
         found = Replay([0])
         found.apply([Loaded(1), *records])

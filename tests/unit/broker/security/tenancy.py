@@ -8,7 +8,7 @@ from broker.net.server import Server
 from tests.support.sim.node import ConnectionClosed
 from tests.unit.broker.security.world import World
 from txn.ledger import Resource
-from wire.admin import tenants
+from wire.admin import multi_producer, tenants
 from wire.apis import ApiKey
 
 HOSTILE = ("mallory", "trudy", "eve", "oscar", "chuck")
@@ -165,6 +165,27 @@ class SharedWorld(World):
             ApiKey.TXN_OFFSET_COMMIT, 5, group_id=name, topics=topics, **producer
         )
         return not response.topics[0].partitions[0].error_code
+
+    def register_id(self, user):
+        return self.init_producer(user, self.name(user).ljust(3_000, "x"))
+
+    def begin_transaction(self, user):
+        producer = self.init_producer(user, self.name(user))
+        group = user.ljust(3_000, "x")
+        return (
+            producer
+            and not self.connect(user).call(ApiKey.ADD_OFFSETS_TO_TXN, group_id=group, **producer).error_code
+        )
+
+    def commit_batch(self, user):
+        request = multi_producer.Commit(sink=self.name(user), members=())
+        return not self.connect(user).ask_private(ApiKey.SEALOG_MULTI_PRODUCER, request).error
+
+    def enlist(self, user):
+        sink = self.name(user)
+        member = multi_producer.Member(*self.init_producer(user, f"{sink}#1").values())
+        request = multi_producer.Enlist(sink=sink, member=member, timeout_ms=3_600_000)
+        return not self.connect(user).ask_private(ApiKey.SEALOG_MULTI_PRODUCER, request).error
 
     def configure_group(self, user):
         configs = [{"name": "consumer.session.timeout.ms", "value": "50000"}]

@@ -35,6 +35,12 @@ ATTACKS = {
     Resource.TOPIC_PATTERNS: (12, "subscribe"),
     Resource.GROUP_SETTINGS: (12, "configure_group"),
     Resource.PARTITIONS: (20, "create_topic", "create_topic_automatically", "add_partition"),
+    Resource.TRANSACTIONAL_IDS: (12, "register_id"),
+    Resource.OPEN_TRANSACTIONS: (12, "begin_transaction", "enlist", "hold_offset"),
+    Resource.TRANSACTION_MEMORY_BYTES: (300_000, "begin_transaction", "register_id"),
+    Resource.SINKS: (12, "commit_batch"),
+    Resource.MULTI_PRODUCER_TRANSACTIONS: (12, "enlist"),
+    Resource.ADMIN_REQUESTS: (0,),  # needs HTTP: tests/system/operations/test_secured.py
     Resource.PRODUCER_IDS: (3, "init_producer"),
     Resource.AUDIT_BYTES: (1, "make_audited_change"),
 }
@@ -52,6 +58,11 @@ STORED = (
     Resource.TOPIC_PATTERNS,
     Resource.GROUP_SETTINGS,
     Resource.PARTITIONS,
+    Resource.TRANSACTIONAL_IDS,
+    Resource.OPEN_TRANSACTIONS,
+    Resource.TRANSACTION_MEMORY_BYTES,
+    Resource.SINKS,
+    Resource.MULTI_PRODUCER_TRANSACTIONS,
 )
 WITHOUT_SHARES = {
     "the shares themselves": "tenant_share_percent reserve_percent producer_ids_per_principal",
@@ -61,13 +72,13 @@ WITHOUT_SHARES = {
     "of a topic or group": "partitions_per_topic producers_per_topic ranges_per_topic compaction_keys group_members",
     "a cache that refuses nobody": "read_ahead_bytes",
     "only for administrators": "users acls quotas",
-    "counted by the coordinator": "open_transactions open_transactions_per_principal transactional_ids sinks",
+    "caps the share of partitions": "replicas_per_node",
 }
 
 
 def exhaust(take, user):
     """Take until it is refused, and return how often it was granted."""
-    return next(granted for granted in range(20) if not take(user))
+    return next(granted for granted in range(30) if not take(user))
 
 
 def test_every_limit_has_shares_or_a_reason_for_having_none():
@@ -92,7 +103,7 @@ def test_a_tenant_gets_only_its_share_and_all_tenants_leave_the_reserve(nodes, r
 
 def test_stored_resources_keep_their_owners_when_another_leader_takes_over(nodes):
     world = SharedWorld(nodes)
-    for attack in {attack for resource in STORED for attack in ATTACKS[resource][1:2]}:
+    for attack in (ATTACKS[resource][1] for resource in STORED):
         assert getattr(world, attack)("mallory")
     before = [world.usage("mallory", resource).held for resource in STORED]
     assert all(before)
@@ -131,6 +142,33 @@ def test_eviction_and_deletion_give_everything_back(nodes):
     world.change(ApiKey.DELETE_TOPICS, topics=[{"name": "mallory"}], timeout=30_000)
     assert not [one for one in held if world.usage("mallory", one).held]
     assert [world.usage("alice", one).held for one in held] == of_alice
+
+
+def test_eviction_aborts_transactions_and_expiry_frees_ids_and_sinks(nodes):
+    world = SharedWorld(
+        nodes,
+        transactional_id_expiration_ms=2_000,
+        sink_expiration_ms=2_000,
+        transaction_remove_expired_transaction_cleanup_interval_ms=1_000,
+    )
+    for user in ("mallory", "alice"):
+        assert all(
+            take(user)
+            for take in (world.begin_transaction, world.hold_offset, world.enlist, world.commit_batch)
+        )
+    assert world.evict("mallory").ended["transaction"] == 4
+    world.scheduler.advance(5_000)
+    assert not [one for one in STORED if world.usage("mallory", one).held]
+    assert world.usage("alice", Resource.OPEN_TRANSACTIONS).held == 3
+
+
+def test_eviction_leaves_a_two_phase_commit_to_its_coordinator():
+    world = SharedWorld(transaction_two_phase_commit=True)
+    granted = world.connect("alice").call(ApiKey.INIT_PRODUCER_ID, transactional_id="alice", enable2_pc=True)
+    producer = {"transactional_id": "alice", "producer_id": granted.producer_id, "producer_epoch": 0}
+    world.connect("alice").call(ApiKey.ADD_OFFSETS_TO_TXN, group_id="alice", **producer)
+    assert world.evict("alice").ended["transaction"] == 0
+    assert not world.connect("alice").call(ApiKey.END_TXN, committed=True, **producer).error_code
 
 
 def test_a_tenant_sees_only_its_own_usage():

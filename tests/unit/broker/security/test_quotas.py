@@ -116,7 +116,7 @@ def begin(client, name):
 
 
 def test_open_transactions_are_limited_per_principal(nodes):
-    world = World(nodes, security=OPEN, limits=Limits(open_transactions_per_principal=1))
+    world = World(nodes, security=OPEN, limits=Limits(open_transactions=4))
     _, first = begin(world.client("alice", node=world.coordinator), "a1")
     if nodes == 1:
         world.sim.kill()
