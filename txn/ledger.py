@@ -20,6 +20,8 @@ from typing import Final
 
 from wire.errors import ErrorCode, KafkaError
 
+CLUSTER: Final = "(cluster)"
+"""The exempt owner of what the cluster creates itself, such as restored topics and offsets."""
 UNLIMITED: Final = 1 << 62
 MAX_TRACKED_REFUSALS: Final = 10_000
 _MIN_PURGE_SIZE: Final = 1_000
@@ -43,6 +45,7 @@ class Resource(StrEnum):
     TRANSACTION_MEMORY_BYTES = "transaction_memory_bytes"
     SINKS = "sinks"
     MULTI_PRODUCER_TRANSACTIONS = "multi_producer_transactions"
+    SNAPSHOTS = "snapshots"
     ADMIN_REQUESTS = "admin_requests"
     PRODUCER_IDS = "producer_ids"
     AUDIT_BYTES = "audit_bytes"

@@ -21,6 +21,7 @@ from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.log.replicated.log_start import droppable
 from txn import keys
+from txn.ledger import CLUSTER
 from txn.store import Put
 from wire.errors import ErrorCode, KafkaError
 
@@ -93,7 +94,7 @@ class BackupAgent:
         by_group: defaultdict[str, dict[PartitionId, Offset]] = defaultdict(dict)
         for one in request.offsets:
             # The old cluster's leader epochs mean nothing here.
-            by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata)
+            by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata, CLUSTER)
         # The time until expiry starts again.
         for group, offsets in by_group.items():
             if absent := {

@@ -108,8 +108,8 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Members of one consumer group. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
     offset_metadata_bytes: Positive = 4_096
     """The metadata string of a committed offset. Exceeding it gives OFFSET_METADATA_TOO_LARGE."""
-    snapshots_per_principal: Positive = 64
-    """Snapshots that one principal is taking at once. Exceeding it gives THROTTLING_QUOTA_EXCEEDED."""
+    snapshots: Positive = 256
+    """Snapshots that clients are taking at once. Exceeding it gives THROTTLING_QUOTA_EXCEEDED."""
     admin_requests: Positive = 32
     """Requests of the console and the admin API that one node works on at a time. Further ones get status 429."""
     users: Positive = 10_000

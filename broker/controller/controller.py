@@ -88,7 +88,7 @@ class Controller:
         if record is None:
             store.apply([Put(keys.NODE, {"cluster_id": self.cluster_id})])
         context = ControllerTerm(store, scheduler, topics, view, rpc, new_uuid)
-        self.snapshots = SnapshotTaker(context)
+        self.snapshots = SnapshotTaker(context, charges)
         self.backups = Backups(context, self.snapshots, tiering.workers, self.cluster_id)
         nodes.register()
         loads, new_group = Loads(scheduler.now_ms, scheduler.monotonic_ms), self.topics.new_group

@@ -25,7 +25,7 @@ from storage.io.clock import Scheduler, Timer
 from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.core.id_blocks import IdBlocks
-from txn.ledger import Charges, Resource
+from txn.ledger import CLUSTER, Charges, Resource
 from txn.participant.partition import Partition
 from txn.store import ABSENT, Delete, MetaStore, Op, Put
 from wire.errors import ErrorCode, KafkaError
@@ -103,7 +103,7 @@ class ControllerTopics:
     # Creating.
 
     def check_new(
-        self, name: str, partitions: int, config: Mapping[str, str | None], owner: str = ""
+        self, name: str, partitions: int, config: Mapping[str, str | None], owner: str = CLUSTER
     ) -> dict[str, str]:
         """Validate a new topic and return its checked settings. Raises KafkaError."""
         topic_names.check_creatable(name)
@@ -147,7 +147,7 @@ class ControllerTopics:
         assignment: Assignment = (),
         restored: Restored | None = None,
         *,
-        owner: str = "",
+        owner: str = CLUSTER,
     ) -> None:
         """Create a topic, and call `done` when it is committed and has leaders, or with the error.
 
@@ -331,7 +331,12 @@ class ControllerTopics:
         self._check_room(count, count - have, owner)
 
     def grow(
-        self, topic: ReplicatedTopic, count: int, done: Done, assignment: Assignment = (), owner: str = ""
+        self,
+        topic: ReplicatedTopic,
+        count: int,
+        done: Done,
+        assignment: Assignment = (),
+        owner: str = CLUSTER,
     ) -> None:
         """Grow a topic to `count` partitions. The new ones get new ranges, with the topic's replication factor."""
 

@@ -9,7 +9,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.security.caller import ANONYMOUS, user_of
 from broker.security.quotas import Quotas
 from storage.io.clock import Scheduler
-from txn.ledger import WINDOWS_MS, Ledger, Policy, Resource
+from txn.ledger import CLUSTER, WINDOWS_MS, Ledger, Policy, Resource
 
 log = logging.getLogger("sealog")
 
@@ -30,7 +30,7 @@ def node_ledger(config: BrokerConfig, quotas: Quotas, scheduler: Scheduler) -> L
     shares[Resource.PARTITIONS] = min(shares[Resource.PARTITIONS], replicas)
     shares[Resource.PRODUCER_IDS] = limits.producer_ids_per_principal
     shares[Resource.AUDIT_BYTES] = security.audit_bytes_per_s * WINDOWS_MS[Resource.AUDIT_BYTES] // 1_000
-    exempt = set(security.super_users)
+    exempt = {CLUSTER, *security.super_users}
     if ANONYMOUS in exempt or not security.authorization:
         exempt.add("")
     next_warning_ms: dict[Resource, int] = {}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import count
@@ -24,6 +23,7 @@ from broker.replicas.topics import ReplicatedTopic
 from broker.snapshots.calls import ControllerTerm, random_id, unavailable
 from broker.snapshots.pauses import Charge, ClusterPauses
 from raftish.tasks import completion, gather, next_iteration, sleep
+from txn.ledger import Charges, Resource
 from txn.store import StoreFailed
 from wire.admin.snapshots import GroupOffset, Response, TakeSnapshot, TopicSnapshot
 from wire.errors import ErrorCode, KafkaError
@@ -145,23 +145,20 @@ class Snapshot:
 class SnapshotTaker:
     """Takes the snapshots of one controller term."""
 
-    def __init__(self, term: ControllerTerm) -> None:
+    def __init__(self, term: ControllerTerm, charges: Charges) -> None:
         self._term = term
         self._pauses = ClusterPauses(term)
-        self._running = Counter[str]()
+        self._charges = charges
 
-    async def for_client(self, request: TakeSnapshot, principal: str, charge: Charge) -> Response:
+    async def for_client(self, request: TakeSnapshot, owner: str, charge: Charge) -> Response:
         """Answer SealogSnapshot. Raises KafkaError."""
-        limit = self._term.topics.config.limits.snapshots_per_principal
-        if self._running[principal] >= limit:
-            message = f"{principal} is taking {limit} snapshots already (limits.snapshots_per_principal)"
-            raise KafkaError(ErrorCode.throttling_quota_exceeded, message)
+        self._charges.ledger.check(Resource.SNAPSHOTS, owner, 1, ErrorCode.throttling_quota_exceeded)
         attempt = partial(self._attempt, partial(self._named, request.topics), list(request.groups), charge)
-        self._running[principal] += 1
+        self._charges.add(Resource.SNAPSHOTS, owner, 1)
         try:
             snapshot = await with_retries(self._term, attempt, request.timeout_ms)
         finally:
-            self._running -= Counter([principal])
+            self._charges.add(Resource.SNAPSHOTS, owner, -1)
         snapshot.close()
         return Response(topics=tuple(snapshot.topics), offsets=tuple(snapshot.offsets))
 

@@ -11,9 +11,7 @@ from wire.errors import KafkaError
 def handle(node: Controller, call: Call, request: snapshots.Request) -> None:
     async def take() -> None:
         try:
-            call.answer_private(
-                await node.snapshots.for_client(request, call.caller.principal, call.charge_time)
-            )
+            call.answer_private(await node.snapshots.for_client(request, call.caller.owner, call.charge_time))
         except KafkaError as error:
             call.answer_private(error)
 

@@ -143,7 +143,7 @@ def test_an_offline_topic_blocks_only_snapshots_that_share_a_transaction_in_doub
 
 
 def test_concurrent_requests_share_a_pause_and_count_against_limits_and_quotas() -> None:
-    site = Site(1, limits=Limits(snapshots_per_principal=5))
+    site = Site(1, limits=Limits(snapshots=5))
     site.create_topic({})
     site.sealog("quota", "set", "--default-user", "--request-percentage", "1")
     held = intercept(site, ResumeRequest)

@@ -2,13 +2,17 @@
 
 import itertools
 import struct
+from unittest import mock
 
 from broker.config.broker_config import Limits
 from broker.net.server import Server
+from broker.snapshots.taker import Snapshot
+from raftish.tasks import Future
 from tests.support.sim.node import ConnectionClosed
 from tests.unit.broker.security.world import World
 from txn.ledger import Resource
 from wire.admin import multi_producer, tenants
+from wire.admin.snapshots import TakeSnapshot
 from wire.apis import ApiKey
 
 HOSTILE = ("mallory", "trudy", "eve", "oscar", "chuck")
@@ -46,7 +50,7 @@ class SharedWorld(World):
         """Ask the node that accounts for the resource, as the super user."""
         node = (
             self.controller
-            if resource in (Resource.PARTITIONS, Resource.GROUP_SETTINGS)
+            if resource in (Resource.PARTITIONS, Resource.GROUP_SETTINGS, Resource.SNAPSHOTS)
             else self.coordinator
         )
         request = tenants.Describe(principal=f"User:{user}")
@@ -186,6 +190,13 @@ class SharedWorld(World):
         member = multi_producer.Member(*self.init_producer(user, f"{sink}#1").values())
         request = multi_producer.Enlist(sink=sink, member=member, timeout_ms=3_600_000)
         return not self.connect(user).ask_private(ApiKey.SEALOG_MULTI_PRODUCER, request).error
+
+    def await_snapshot(self, user):
+        client = self.client(user, node=self.controller)
+        with mock.patch.object(Snapshot, "take", mock.Mock(return_value=Future())):
+            client.send_private(ApiKey.SEALOG_SNAPSHOT, TakeSnapshot(topics=("public",)))
+            self.scheduler.advance(50)
+        return not client.answers
 
     def configure_group(self, user):
         configs = [{"name": "consumer.session.timeout.ms", "value": "50000"}]

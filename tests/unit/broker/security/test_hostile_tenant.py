@@ -40,6 +40,7 @@ ATTACKS = {
     Resource.TRANSACTION_MEMORY_BYTES: (300_000, "begin_transaction", "register_id"),
     Resource.SINKS: (12, "commit_batch"),
     Resource.MULTI_PRODUCER_TRANSACTIONS: (12, "enlist"),
+    Resource.SNAPSHOTS: (12, "await_snapshot"),
     Resource.ADMIN_REQUESTS: (0,),  # needs HTTP: tests/system/operations/test_secured.py
     Resource.PRODUCER_IDS: (3, "init_producer"),
     Resource.AUDIT_BYTES: (1, "make_audited_change"),
