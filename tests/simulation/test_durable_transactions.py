@@ -1,6 +1,6 @@
 """Durable transactions under random faults, on a single broker and on three nodes.
 
-More seeds: `./run simulate --first-seed 1000000 --seeds 10000`, with or without `--nodes 3`.
+More seeds: `./run simulate --seeds 10000`, of which half have durable producers.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SEEDS = {
 
 @pytest.mark.parametrize("nodes", SEEDS)
 def test_no_fault_aborts_a_durable_transaction(nodes: int) -> None:
-    for seed in range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + SEEDS[nodes]):
+    for seed in range(FIRST_DURABLE_SEED, FIRST_DURABLE_SEED + 2 * SEEDS[nodes], 2):
         result = simulate(draw_for(seed, nodes))
         assert not result.failed, "\n".join([Case(seed, nodes).command, *result.violations[:10]])
 

@@ -12,7 +12,7 @@ from broker.replicas.raft.peer_links import PeerLinks
 from storage.io.stall_detector import StallDetector
 from tests.simulation.engine import simulation
 from tests.simulation.engine.modes import Case
-from tests.simulation.engine.plan import FOREVER_MS, Plan
+from tests.simulation.engine.plan import FOREVER_MS, Fault, Plan
 from tests.simulation.engine.simulation import Run
 from tests.simulation.engine.world import quiet_logging
 from tests.support.campaigns import campaign_size
@@ -97,6 +97,14 @@ def test_a_leader_whose_disk_hangs_steps_down_and_reports_it(run: Run, operation
     for node in range(3):
         assert [one.partition(" has ")[0] for one in problems(run, node)] == ["the disk of node 0"]
     assert_heals(run)
+
+
+def test_a_commit_that_needs_a_dead_node_holds_back_readers_until_its_timeout() -> None:
+    down = Fault(0, "down", {"for_ms": FOREVER_MS}, 0)
+    result = simulation.simulate(Plan(1, 3_000, {}, {}, 0.5, 0.2, {}, (), (down,), nodes=3, minority=[0]))
+    assert not result.violations
+    assert result.stats["reads held back by a stranded transaction"]
+    assert result.stats["readers released from a stranded transaction"]
 
 
 @pytest.mark.parametrize(("owner", "detector"), [(PeerLinks, "_is_silent"), (StallDetector, "is_stalled")])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from tests.simulation.engine.links import ClusterLink, Link
@@ -160,7 +160,12 @@ def decode(records: Any, offset: int) -> tuple[list[tuple[int, str]], int]:
 
 
 async def create_topic(
-    actor: Actor, name: str, partitions: int, configs: dict[str, str], replicas: int = -1
+    actor: Actor,
+    name: str,
+    partitions: int,
+    configs: dict[str, str],
+    replicas: int = -1,
+    on_nodes: Sequence[int] = (),
 ) -> ErrorCode:
     """Send CreateTopics, retrying until a response arrives, and return its error code."""
 
@@ -171,9 +176,13 @@ async def create_topic(
             topics=(
                 {
                     "name": name,
-                    "num_partitions": partitions,
+                    "num_partitions": -1 if on_nodes else partitions,
                     "replication_factor": replicas,
-                    "assignments": (),
+                    "assignments": [
+                        {"partition_index": at, "broker_ids": on_nodes}
+                        for at in range(partitions)
+                        if on_nodes
+                    ],
                     "configs": tuple({"name": key, "value": value} for key, value in configs.items()),
                 },
             ),

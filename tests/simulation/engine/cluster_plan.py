@@ -39,8 +39,8 @@ LASTS_MS = (50, 400, 800, 1_500)
 CLOCK_RATES = (FROZEN, 0.1, 0.5, 2.0, 10.0)
 RESTLESS = 0.15
 """The share of plans with constant leadership transfers, whose race windows are otherwise rarely hit."""
-FIRST_DURABLE_SEED = 1_000_000
-"""Seeds from here on have durable producers. The seeds below keep their meaning, because tests name some of them."""
+FIRST_DURABLE_SEED = 1_000_001
+"""The odd seeds from here on have durable producers. Tests name some of the seeds below."""
 MEMBERSHIP_SHARE = 0.2
 BIT_ROT_SHARE = 0.2
 DAMAGE_KINDS = (*("segment",) * 4, *("shard journal",) * 2, "metadata log", "hard state")
@@ -60,7 +60,7 @@ def draw_for(seed: int, nodes: int) -> Plan:
 def draw_basic(seed: int, nodes: int) -> Plan:
     """Return the plan of `draw_for` without membership changes and bit rot."""
     plan = draw_plan(seed)
-    if seed >= FIRST_DURABLE_SEED:
+    if seed >= FIRST_DURABLE_SEED and seed % 2:
         plan = with_durable_producers(plan)
     if nodes == 1:
         return plan

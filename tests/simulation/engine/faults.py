@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+import sys
 from collections.abc import Collection
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
@@ -161,6 +162,14 @@ class Nemesis:
         machine.disk.fail(operation, error=errno.ENOSPC, times=times)
         if operation == "write":
             machine.disk.needs_power_cut = True
+
+    async def _broken_disk(self, machine: Machine, operation: str) -> None:
+        """Fail every such operation on the files of ranges, until the process ends."""
+        machine.disk.fail(operation, "ranges", times=sys.maxsize)
+        machine.disk.needs_power_cut = True
+
+    async def _no_space(self, machine: Machine) -> None:
+        machine.disk.free_bytes = 0
 
     # -- clusters
 

@@ -18,7 +18,7 @@ from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
 from tests.simulation.engine.loop import Loop, Process
 from tests.simulation.engine.network import Network
-from tests.support.sim.disk import PowerCut, SimDisk
+from tests.support.sim.disk import TOTAL_BYTES, PowerCut, SimDisk
 from tests.support.sim.process import SINGLE_BROKER, Peering, SimCompaction, load_node
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
@@ -50,6 +50,7 @@ class FaultyDisk(SimDisk):
         self._failures.clear()
         self._stop_at = None
         self.end_hang()
+        self.free_bytes = TOTAL_BYTES
         needed, self.needs_power_cut = self.needs_power_cut, False
         return needed
 

@@ -19,7 +19,7 @@ from tests.simulation.engine.mutants import planted
 from tests.simulation.engine.plan import FOREVER_MS, ActorSpec, Fault, Plan, draw_producer
 from tests.simulation.engine.simulation import Result, simulate
 
-LASTING_KINDS = (*("cut_off",) * 5, *("hung_disk",) * 3, "down", "down", "pause")
+LASTING_KINDS = (*("cut_off",) * 5, *("hung_disk",) * 3, "down", "down", "pause", "broken_disk", "no_space")
 LONG_RUN_MS = 60_000
 
 
@@ -51,6 +51,10 @@ def _lasting(rng: random.Random, kind: str, node: int, plan: Plan) -> Fault:
         peers = [other for other in range(plan.nodes) if other != node]
         others = rng.sample(peers, rng.choice((1, len(peers))))
         return lasting_cut(at_ms, node, others, rng.choice(("both", "in", "out")), rng.choice(CHANNELS))
+    if kind == "broken_disk":
+        return Fault(at_ms, kind, {"operation": rng.choice(("write", "flush", "create"))}, node)
+    if kind == "no_space":
+        return Fault(at_ms, kind, {}, node)
     arguments = cluster_fault(rng, kind, plan.nodes, at_ms).arguments
     return Fault(at_ms, kind, arguments | {"for_ms": FOREVER_MS}, node)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import random
 from collections import Counter
+from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +17,7 @@ from tests.simulation.actors.group_sink import GroupSink
 from tests.simulation.actors.groups import ExactlyOnce, GroupMember
 from tests.simulation.actors.operators import Maintenance, MembershipAdmin
 from tests.simulation.actors.producers import Idempotent, Plain
-from tests.simulation.actors.progress import ProgressCheck
+from tests.simulation.actors.progress import ProgressCheck, StrandedCommit
 from tests.simulation.actors.readers import OffsetLister, Reader
 from tests.simulation.actors.snapshots import SnapshotTaker
 from tests.simulation.actors.transactions import Writer
@@ -133,6 +134,12 @@ class Run:
     def _play(self) -> bool:
         world = self.world
         tasks = []
+        stranded = None
+        # A durable transaction would wait for its participant.
+        if self.plan.minority and "durable_transaction_threshold_ms" not in self.plan.settings:
+            stranded = StrandedCommit(world, "stranded", {})
+            if not self._completes(stranded, stranded.open(), "a transaction cannot begin"):
+                return False
         for spec in self.plan.actors:
             actor = ACTORS[spec.kind](world, spec.name, spec.options)
             tasks.append((spec.name, actor.process.spawn(actor.run())))
@@ -146,6 +153,12 @@ class Run:
             return False
         if self.plan.minority and not self.makes_progress():
             return False
+        if stranded is not None:
+            if not self._completes(
+                stranded, stranded.run(), "a transaction blocks readers beyond its timeout"
+            ):
+                return False
+            tasks.append((stranded.name, stranded.process.spawn(stranded.close())))
         self.nemesis.heal()
         running = [task for _, task in tasks]
 
@@ -163,13 +176,17 @@ class Run:
         """Heal only a majority of the nodes, and require that the cluster works, as TigerBeetle's simulator does."""
         world = self.world
         self.nemesis.heal(self.plan.minority)
-        client = ProgressCheck(world, "progress", {"v2": self.plan.seed % 2 == 0})
-        task = client.process.spawn(client.run())
+        client = ProgressCheck(world, "progress", {"v2": self.plan.seed % 4 < 2})
         what = f"no progress although only the nodes {self.plan.minority} are faulty"
-        if not world.run_until(lambda: task.done, max_ms=PROGRESS_MS, what=what):
+        if not self._completes(client, client.run(), what):
             world.faults_found.append(f"the client waits for {client.waits_for}")
-        world.count("liveness checks passed", task.done)
-        return task.done
+            return False
+        world.count("liveness checks passed")
+        return True
+
+    def _completes(self, actor: Actor, work: Coroutine[Any, Any, None], failure: str) -> bool:
+        task = actor.process.spawn(work)
+        return self.world.run_until(lambda: task.done, max_ms=PROGRESS_MS, what=failure)
 
     def _audit(self) -> list[str]:
         """Wait for resolution, read and check everything, then cut the power and compare a second read."""

@@ -5,22 +5,25 @@ SEALOG_NAMESPACE_FAULTS adds that many random faults. SEALOG_CLUSTER_SEED reprod
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing
+from itertools import chain
 from pathlib import Path
 
 import pytest
 from confluent_kafka import KafkaException, Producer
+from confluent_kafka.admin import AdminClient
 
 from tests.support.campaigns import campaign_seed, campaign_size
-from tests.system.cluster.harness.broker_load import BrokerLoad
+from tests.system.cluster.harness.broker_load import TOPICS, BrokerLoad
 from tests.system.cluster.harness.campaign import Campaign, Limits
-from tests.system.cluster.harness.faults import Fault, Trouble, troubles
+from tests.system.cluster.harness.faults import Fault, Kind, Trouble, troubles
 from tests.system.cluster.harness.namespaces import NamespaceCluster, require_namespaces
 from tests.system.crash.clients import RDKAFKA
 from tests.system.crash.isolated import isolated
 
 TIMEOUT_S = 60
-ALWAYS = (Fault("no udp", 1), Fault("no tcp", 2), Fault("remount", 3), Fault("remount all", 1))
+FIRST_KINDS: tuple[Kind, ...] = ("no udp", "no tcp", "remount", "remount all")
 
 
 def test_a_cluster_loses_nothing_and_serves_during_each_fault(tmp_path: Path) -> None:
@@ -29,12 +32,24 @@ def test_a_cluster_loses_nothing_and_serves_during_each_fault(tmp_path: Path) ->
     isolated(run_campaign, tmp_path, campaign_seed("SEALOG_CLUSTER_SEED"), count)
 
 
+def faults_of_a_leader(cluster: NamespaceCluster) -> Iterator[Trouble]:
+    """Aim each fault at the node that then leads a partition whose progress the campaign awaits."""
+    admin = AdminClient(RDKAFKA | {"bootstrap.servers": cluster.bootstrap})
+    for kind in FIRST_KINDS:
+        leader = -1
+        while leader < 0:
+            partitions = admin.list_topics(TOPICS[0], TIMEOUT_S).topics[TOPICS[0]].partitions
+            leader = partitions[0].leader if partitions else -1
+        yield Trouble((Fault(kind, leader),), 2.5 if kind == "no udp" else 0.2, False)
+
+
 def run_campaign(folder: Path, seed: int, count: int) -> None:
     with NamespaceCluster(folder) as cluster, closing(BrokerLoad(cluster.bootstrap, seed)) as load:
-        plan = [Trouble((fault,), 2.5 if fault.kind == "no udp" else 0.2, False) for fault in ALWAYS]
-        plan += troubles(seed, count, cluster.nodes, cluster.fault_kinds)
+        plan = chain(faults_of_a_leader(cluster), troubles(seed, count, cluster.nodes, cluster.fault_kinds))
         limits = Limits(start_s=TIMEOUT_S, back_s=TIMEOUT_S)
-        violations = Campaign(cluster, load, seed=seed, faults=len(plan), plan=plan, limits=limits).run()
+        violations = Campaign(
+            cluster, load, seed=seed, faults=len(FIRST_KINDS) + count, plan=plan, limits=limits
+        ).run()
         assert not violations, "\n".join(map(str, violations[:30]))
 
 
