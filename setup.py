@@ -28,6 +28,11 @@ class BuildWithChecksums(build_ext):
         (module,) = [one for one in BUILDS if fullname in (one, one.rpartition(".")[2])]
         return str(Path(*fullname.split(".")).with_name(BUILDS[module].name))
 
+    def run(self):
+        # `./run` builds in place before it installs, and pip would compile everything again.
+        if not (self.editable_mode and all(build.is_file() for build in BUILDS.values())):
+            super().run()
+
     def build_extensions(self):
         for extension in self.extensions:
             self._translate(extension)

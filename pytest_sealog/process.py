@@ -5,8 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
-import sys
+import sysconfig
 import time
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -15,13 +16,23 @@ from typing import Final, Self
 TIMEOUT_S: Final = 60.0
 """The longest wait for a broker to start or to stop."""
 
-_PACKAGES: Final = str(Path(__file__).resolve().parents[1])
 _LISTENS: Final = re.compile(r"sealog listens on (\S+:\d+)")
 _ADMIN_LISTENS: Final = re.compile(r"health checks at (https?://\S+:\d+)[\"\n]")
 
 
 class BrokerError(RuntimeError):
     """The broker did not start or did not stop cleanly. The message includes its log."""
+
+
+def _find_command() -> str:
+    """Return the `sealog` on the PATH, or else the one in this environment, which may not be activated."""
+    found = shutil.which("sealog") or shutil.which("sealog", path=sysconfig.get_path("scripts"))
+    if found is None:
+        raise BrokerError(
+            "there is no `sealog` command on the PATH. Install it in an environment of its own, for example with "
+            "`pipx install .` in a checkout of sealog"
+        )
+    return found
 
 
 def _assignments(settings: Mapping[str, object], prefix: str = "") -> Iterator[str]:
@@ -73,12 +84,10 @@ class SealogBroker:
         if self._process is not None:
             raise BrokerError("the broker is already running")
         environment = {name: value for name, value in os.environ.items() if not name.startswith("SEALOG_")}
-        # With -P and this path, the application's modules cannot shadow sealog's.
-        environment["PYTHONPATH"] = os.pathsep.join(filter(None, [_PACKAGES, os.environ.get("PYTHONPATH")]))
         with self.log_file.open("ab") as log:
             log_start = log.tell()
             self._process = subprocess.Popen(
-                [sys.executable, "-P", "-m", "broker", "serve", *_assignments(self._settings)],
+                [_find_command(), "serve", *_assignments(self._settings)],
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=log,

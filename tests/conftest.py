@@ -6,8 +6,9 @@ import os
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.support.campaigns import SOAK_VARIABLE
+from tests.support.campaigns import MINUTES_VARIABLE, SOAK_VARIABLE
 from tests.support.left_out import SECTIONS
+from tests.support.soak import SoakBudget
 from tests.system.clients.feature_run import FeatureRun
 
 # A deadline or the too_slow health check would measure the load of the machine, not the correctness of the code.
@@ -30,10 +31,15 @@ def pytest_configure(config: pytest.Config) -> None:
     # With Python's default thresholds, the garbage collector takes an eighth of the time of the simulated tests.
     gc.set_threshold(50_000, 5, 5)
     config.addinivalue_line("markers", "feature(name, client): the client feature that a scenario covers")
+    if minutes := config.getoption("--soak-minutes"):
+        config.option.soak = True
+        os.environ[MINUTES_VARIABLE] = str(minutes)
+        config.pluginmanager.register(SoakBudget(minutes))
+    else:
+        config.pluginmanager.register(FeatureRun())  # It needs all scenarios of the clients.
     if config.getoption("--soak"):
         os.environ[SOAK_VARIABLE] = "1"
     settings.load_profile("soak" if config.getoption("--soak") else "default-run")
-    config.pluginmanager.register(FeatureRun())
     if config.pluginmanager.hasplugin("dsession"):
         config.pluginmanager.register(FromWorkers())
 
@@ -58,6 +64,9 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="run long campaigns and the tests marked `soak`")
+    parser.addoption(
+        "--soak-minutes", type=float, help="run only the campaigns, and share this time among them"
+    )
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

@@ -83,4 +83,4 @@ def install() -> None:
 
 
 if __name__ == "__main__":
-    print(*(build_path(module).name for module in MODULES))  # `./run` installs again when these names change
+    print(*(build_path(module).name for module in MODULES))

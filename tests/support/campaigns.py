@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import os
 import random
 from collections.abc import Iterable, Sequence
@@ -12,6 +13,10 @@ T = TypeVar("T")
 
 SOAK_VARIABLE = "SEALOG_SOAK"
 """Set to 1 by `pytest --soak`, for the test process and its children."""
+MINUTES_VARIABLE = "SEALOG_SOAK_MINUTES"
+"""Set by `pytest --soak-minutes`."""
+FULL_SIZE_MINUTES = 240
+"""The time budget from which on campaigns have their full size."""
 
 
 def sized(default: T, *, soak: T) -> T:
@@ -27,10 +32,14 @@ def combinations(points: Iterable[Any], variants: Sequence[Any]) -> list[tuple[A
 
 
 def campaign_size(variable: str, default: int, *, soak: int) -> int:
-    """Like `sized`, but the environment variable `variable` overrides both sizes."""
+    """Like `sized`, but the environment variable `variable` overrides both sizes.
+
+    A short time budget lowers `soak` towards `default`, because a test cannot be stopped between its rounds.
+    """
     if variable in os.environ:
         return int(os.environ[variable])
-    return sized(default, soak=soak)
+    share = min(1, float(os.environ.get(MINUTES_VARIABLE, FULL_SIZE_MINUTES)) / FULL_SIZE_MINUTES)
+    return sized(default, soak=default + math.ceil((soak - default) * share))
 
 
 def campaign_seed(variable: str) -> int:
@@ -39,4 +48,4 @@ def campaign_seed(variable: str) -> int:
     The default run is reproducible, so that it fails only because of a change. With real processes, a seed reproduces
     the plan of a run but not its timing.
     """
-    return campaign_size(variable, 1, soak=random.randrange(1, 1 << 31))
+    return int(os.environ.get(variable) or sized(1, soak=random.randrange(1, 1 << 31)))

@@ -102,22 +102,38 @@ def link_requirements(requirements: Sequence[str], site_packages: Path) -> None:
                 link_requirements(distribution.requires or [], site_packages)
 
 
+def install_offline(environment: Path, wheel: Path, requirements: Sequence[str]) -> None:
+    """Create a virtual environment with a wheel and the given packages, without a package index."""
+    run(sys.executable, "-m", "venv", "--without-pip", environment, cwd=environment.parent)
+    install = ["install", "--no-deps", "--no-index", "--no-compile", wheel]
+    run(sys.executable, "-m", "pip", "--python", environment / "bin/python", *install, cwd=environment)
+    link_requirements(requirements, Path(sysconfig.get_path("purelib", "venv", {"base": str(environment)})))
+
+
 def test_the_wheel_serves_with_only_its_declared_dependencies(dist: Path, tmp_path: Path) -> None:
-    """This test needs no package index."""
-    run(sys.executable, "-m", "venv", "--without-pip", tmp_path, cwd=tmp_path)
-    python = tmp_path / "bin/python"
-    install = ["install", "--no-deps", "--no-index", "--no-compile", *dist.glob("*.whl")]
-    run(sys.executable, "-m", "pip", "--python", python, *install, cwd=tmp_path)
-    site_packages = Path(sysconfig.get_path("purelib", "venv", {"base": str(tmp_path)}))
-    link_requirements(PROJECT["project"]["dependencies"], site_packages)
+    install_offline(tmp_path, *dist.glob("*.whl"), PROJECT["project"]["dependencies"])
     assert_works(tmp_path)
 
-    link_requirements(["pytest"], site_packages)
-    (tmp_path / "app").mkdir()
-    (tmp_path / "app/test_app.py").write_text(
-        "def test(sealog_broker): assert sealog_broker.bootstrap_servers"
+    assert_serves_the_tests_of_an_application(tmp_path / "bin", tmp_path / "application")
+
+
+def assert_serves_the_tests_of_an_application(commands: Path, folder: Path) -> None:
+    """The application has only the plugin installed, and modules that are named like sealog's and its dependencies."""
+    environment, project = folder / "environment", folder / "project"
+    plugin = shutil.copytree(CHECKOUT / "pytest_sealog", folder / "plugin")
+    run(sys.executable, "-m", "build", "--no-isolation", "--wheel", plugin, cwd=folder)
+    install_offline(environment, *plugin.glob("dist/*.whl"), ["pytest"])
+    (project / "broker").mkdir(parents=True)  # a namespace package, which any installed `broker` would hide
+    for name in ("broker/orders", "storage", "wire", "click", "secrets"):
+        (project / f"{name}.py").write_text("MINE = True")
+    (project / "test_app.py").write_text(
+        "import broker.orders, storage\n"
+        "def test(sealog_broker): assert sealog_broker.bootstrap_servers and storage.MINE and broker.orders.MINE"
     )
-    run(python, "-m", "pytest", "--basetemp", tmp_path / "temp", cwd=tmp_path / "app")
+    tests = [environment / "bin/python", "-m", "pytest", "--basetemp", folder / "temp"]
+    run(*tests, cwd=project, PYTHONPATH=".", PATH=str(commands))
+    with pytest.raises(AssertionError, match="there is no `sealog` command on the PATH"):
+        run(*tests, cwd=project, PATH=str(project))
 
 
 def test_the_sdist_has_the_deployment_files_and_no_build_products(dist: Path) -> None:
@@ -134,3 +150,21 @@ def test_pip_installs_it_with_dependencies_from_the_index(dist: Path, pattern: s
     install = ["install", "--no-compile", *dist.glob(pattern)]
     run(sys.executable, "-m", "pip", "--python", tmp_path / "bin/python", *install, cwd=tmp_path)
     assert_works(tmp_path)
+
+
+@pytest.mark.soak
+def test_it_serves_on_the_newest_python_of_conda_forge(dist: Path, tmp_path: Path) -> None:
+    """That Python is built against an old C library, so its `os` module lacks some system calls."""
+    micromamba = require_program("micromamba", "installs conda-forge's Python")
+    environment = tmp_path / "environment"
+    channel = ["--override-channels", "-c", "conda-forge"]
+    run(micromamba, "create", "-y", "-q", "-p", environment, *channel, "python", "pip", cwd=tmp_path)
+    install = [
+        "install",
+        "--no-compile",
+        "--constraint",
+        CHECKOUT / "constraints.txt",
+        *dist.glob("*.tar.gz"),
+    ]
+    run(environment / "bin/python", "-m", "pip", *install, cwd=tmp_path, CFLAGS="-O0")
+    assert_works(environment)
