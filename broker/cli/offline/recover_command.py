@@ -71,6 +71,7 @@ def _summary(recovery: Recovery) -> dict[str, object]:
         "ranges": len(found.ranges),
         "ranges_on_node": len(recovery.plan.alone),
         "lost_ranges": recovery.lost_names(),
+        "groups_that_may_skip_input": recovery.transactions.skipping_groups,
     }
 
 
@@ -116,6 +117,9 @@ def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:
         [f"{producer}/{epoch}/{seq}" for producer, epoch, seq in recovery.transactions.doubtful],
         "transactions",
     )
+    if groups := recovery.transactions.skipping_groups:
+        yield "consumer groups that MAY SKIP INPUT, because their offsets outlive the output of a transaction."
+        yield f"  Move them back with `sealog group seek` before they run again: {', '.join(groups)}"
     yield from _some(
         "have no record and will be deleted", [str(group) for group in found.unnamed], "range groups"
     )

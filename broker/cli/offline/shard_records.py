@@ -11,7 +11,7 @@ from storage.log.range_reader import RangeReader
 from storage.log.reader import StoredBatch
 from txn import keys
 from txn.core.replay import Replay
-from txn.records import Deleted, Header
+from txn.records import Deleted, Header, StoreBatch
 from txn.transaction import Transaction
 
 
@@ -26,6 +26,17 @@ class ShardRecords:
     last_seq: int = 0
     """No transaction with a higher txn_seq ever had a record in this log."""
     store: dict[str, Any] = field(default_factory=dict)
+    offsets: dict[tuple[keys.TxnKey, str], bool] = field(default_factory=dict)
+    """For each transaction and consumer group with pending offsets in the log: whether they may have been committed."""
+
+    def note_offsets(self, batch: StoreBatch) -> None:
+        for path in (*batch.puts, *batch.deletes):
+            if path.startswith(keys.PENDING_OFFSETS):
+                key, group_id, topic_id, partition = keys.parse_pending_offset(path)
+                is_moved = (
+                    path not in batch.puts and keys.group_offset(group_id, topic_id, partition) in batch.puts
+                )
+                self.offsets[key, group_id] = is_moved or self.offsets.get((key, group_id), False)
 
 
 def read_shards(log: RangeReader, shards: range) -> dict[int, ShardRecords]:
@@ -48,6 +59,8 @@ def read_shards(log: RangeReader, shards: range) -> dict[int, ShardRecords]:
             elif isinstance(change, Deleted):
                 for one in filter(None, map(replay.transactions.get, change.keys)):
                     found[keys.shard_of_seq(one.txn_seq)].deleted[one.key] = one
+            elif isinstance(change, StoreBatch) and change.shard in shards:
+                found[change.shard].note_offsets(change)
             replay.apply([change])
         has_all_records |= shard_log.decode(batch.data)[0].log_start >= start
     for one in replay.transactions.values():

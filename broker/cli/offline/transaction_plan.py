@@ -28,6 +28,7 @@ class Coordinators:
     def __init__(self, shards: Mapping[int, ShardRecords]) -> None:
         self._shards = shards
         self._records = {path: value for shard in shards.values() for path, value in shard.store.items()}
+        self.offsets = {at: moved for shard in shards.values() for at, moved in shard.offsets.items()}
         self.headers = {
             key: one for shard in shards.values() for key, one in (shard.deleted | shard.live).items()
         }
@@ -62,6 +63,8 @@ class TransactionPlan:
     """Committed transactions that are aborted because some of their writes are, or may be, lost."""
     doubtful: list[TxnKey] = field(default_factory=list)
     """Transactions that may end up partly visible."""
+    skipping_groups: list[str] = field(default_factory=list)
+    """Consumer groups that keep the offsets of a transaction whose output is, or may be, lost or aborted."""
 
 
 class TransactionPlanner:
@@ -98,14 +101,28 @@ class TransactionPlanner:
                 ).append(key)
             elif self._is_undecidable(key):
                 self._doubtful.add(key)
+        aborted: set[TxnKey] = set()
         for members in units.values():
             states = {self._is_complete(key) for key in members}
             for key in members:
                 self._decide(key, commit=False not in states)
-            if None in states and False not in states:
+            if False in states:
+                aborted.update(members)
+            elif None in states:
                 self._doubtful.update(members)
         self._plan.doubtful = sorted(self._doubtful)
+        self._plan.skipping_groups = self._skipping_groups(aborted | self._doubtful)
         return self._plan
+
+    def _skipping_groups(self, incomplete: set[TxnKey]) -> list[str]:
+        coordinators = self._coordinators
+        groups = set()
+        for (key, group_id), is_moved in coordinators.offsets.items():
+            # The group's shard may be the only log that shows the commit.
+            is_recent = key in coordinators.headers or coordinators.is_newer(key)
+            if key in incomplete or (is_moved and is_recent and not self._is_complete(key)):
+                groups.add(group_id)
+        return sorted(groups)
 
     def _trace(self, group: int, key: TxnKey) -> Trace:
         tail = self._tails.get(group)

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from uuid import UUID
+
 from broker.cli.offline.shard_records import read_shards
 from broker.coordinator import shard_log
 from storage.segment.numbering import NORMAL, Entry
 from storage.segment.payloads import encode_batch
 from tests.unit.storage.replica_chains import Chain
 from txn import keys
-from txn.records import Deleted, Header, Moved, State
+from txn.records import Deleted, Header, Moved, State, StoreBatch
 from wire.records.batch import assign
 
 TERM = 3
@@ -45,3 +47,15 @@ def test_trimmed_transaction_is_not_taken_for_one_that_the_log_never_had():
     """It would be aborted, although it committed long ago."""
     assert read(HISTORY, 3).last_seq == keys.first_seq(0, TERM + 1) - 1
     assert read([*HISTORY, (3, [NEW])], 3).last_seq == FIRST + 2
+
+
+def test_offsets_of_a_transaction_are_traced_to_their_group():
+    at = "g", UUID(int=1), 0
+    pending = keys.pending_offset(OLD.key, *at)
+    history = [
+        (0, [StoreBatch(0, {pending: []}, [])]),
+        (0, [StoreBatch(0, {keys.group_offset(*at): []}, [pending])]),
+    ]
+    assert [read(history[:end]).offsets for end in (1, 2)] == [
+        {(OLD.key, "g"): moved} for moved in (False, True)
+    ]

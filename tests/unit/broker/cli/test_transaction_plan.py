@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from uuid import UUID
 
 import pytest
 
@@ -13,8 +14,9 @@ from broker.cli.offline.transaction_traces import Tail, Trace
 from broker.metadata.records import RangeRecord
 from raftish.core.membership import Membership
 from storage.segment.payloads import Outcomes
+from txn import keys
 from txn.messages import Scope
-from txn.records import State
+from txn.records import State, StoreBatch
 from txn.transaction import Transaction
 
 ID = bytes(16)
@@ -115,3 +117,25 @@ def test_undecided_transaction_is_left_to_its_coordinator():
 )
 def test_what_cannot_be_known_is_reported(logs, live):
     assert planned(logs, live) == TransactionPlan(doubtful=[KEY])
+
+
+@pytest.mark.parametrize(
+    ("logs", "live", "is_moved", "skips"),
+    [
+        pytest.param([resolved(), resolved()], {KEY: header()}, True, False, id="complete"),
+        pytest.param([resolved(), log()], {KEY: header()}, True, True, id="revoked"),
+        pytest.param([log(), log()], {KEY: header()}, False, True, id="all output is lost"),
+        pytest.param([log(), log()], {KEY: header("OPEN")}, True, True, id="only the group saw the commit"),
+        pytest.param([log(), log()], {KEY: header("OPEN")}, False, False, id="never committed"),
+        pytest.param([log(), log()], {}, True, False, id="committed long ago"),
+    ],
+)
+def test_group_is_named_if_its_offsets_outlive_the_output(logs, live, is_moved, skips):
+    shard = ShardRecords(1, live, {}, 11)
+    pending = keys.pending_offset(KEY, "g", UUID(int=1), 0)
+    shard.note_offsets(StoreBatch(0, {pending: []}, []))
+    if is_moved:
+        shard.note_offsets(StoreBatch(0, {keys.group_offset("g", UUID(int=1), 0): []}, [pending]))
+    replicas, tails = (dict(zip(RANGES, part, strict=True)) for part in zip(*logs, strict=True))
+    plan = TransactionPlanner(Coordinators({0: shard}), RANGES, replicas, tails).make()
+    assert plan.skipping_groups == (["g"] if skips else [])
