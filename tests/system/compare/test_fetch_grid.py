@@ -42,7 +42,7 @@ def write(side: Side, log: str) -> dict[tuple[str, int], int]:
     if log in ("open", "aborted"):
         producer = side.transactions(timeout_ms=600_000)
         producer.produce(topic, [VALUE])
-        producer.produce(topic, [VALUE])
+        producer.produce(topic, [VALUE], sequence=1)
         assert side.quiet.list_offset(topic, 0, -1) == 4
         if log == "aborted":
             producer.abort()
