@@ -95,7 +95,16 @@ class Controller:
         self.reconciler = Reconciler(store, scheduler, topics, view, nodes, new_group)
         self.placement = PlacementDriver(scheduler, rpc, topics, view, nodes, self.reconciler, loads)
         seals = Seals(topics, scheduler, rpc, view.leader_of)
-        self.layouts = LayoutRequests(store, scheduler, topics, nodes, self.reconciler, self.placement, seals)
+        self.layouts = LayoutRequests(
+            store,
+            scheduler,
+            topics,
+            nodes,
+            self.reconciler,
+            self.placement,
+            seals,
+            self.topics.check_room_for_replicas,
+        )
         self.balancer = RangeBalancer(topics, self.layouts, scheduler, view, loads)
         shard_ranges = ShardRanges(store, scheduler, topics, view, self.registry, self.reconciler, new_group)
         if not topics.shard_groups:

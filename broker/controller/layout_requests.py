@@ -45,7 +45,9 @@ class LayoutRequests:
         reconciler: Reconciler,
         placement: PlacementDriver,
         seals: Seals,
+        check_room: Callable[[list[int]], None],
     ) -> None:
+        self._check_room = check_room
         self._store = store
         self._scheduler = scheduler
         self._topics = topics
@@ -65,8 +67,8 @@ class LayoutRequests:
 
         Args:
             done: Gets the resulting ranges, or a KafkaError: INVALID_PARTITIONS for an index outside the topic,
-                POLICY_VIOLATION at the limit of ranges, UNKNOWN_TOPIC_OR_PARTITION if the topic is deleted, or
-                REQUEST_TIMED_OUT.
+                POLICY_VIOLATION at the limit of ranges or replicas, UNKNOWN_TOPIC_OR_PARTITION if the topic is
+                deleted, or REQUEST_TIMED_OUT.
         """
         self._scheduler.spawn(_respond(topic, partial(self._split, topic, at), done))
         self._reconciler.wake()
@@ -102,6 +104,8 @@ class LayoutRequests:
                 ErrorCode.invalid_partitions, f"topic {topic.name!r} has partitions 0 to {count - 1}"
             )
         latest = stored_ranges(self._store, topic.groups)
+        cut = [one for one in latest.values() for _ in succession.cut(one.first, one.last, at)[1:]]
+        self._check_room([node for one in cut for node in one.replicas])
         for merge in dict.fromkeys(one.merge for one in latest.values()):
             if merge is not None and (within := [one for one in at if merge.first < one <= merge.last]):
                 reason = f"a split at {within[0]} was asked for"
