@@ -32,6 +32,9 @@ def handle(node: RequestTarget, call: Call, request: ApiVersionsRequest) -> None
     ):
         call.answer(error_code=ErrorCode.invalid_request, api_keys=())
         return
+    if call.version >= FEATURES_VERSION:
+        software = f"{request.client_software_name} {request.client_software_version}"
+        call.history.is_librdkafka = "rdkafka" in software or software.startswith("confluent-kafka")
     call.answer(
         api_keys=[
             {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version}

@@ -22,7 +22,7 @@ from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.generations import Generations
 from broker.replicas.raft.loss_record import LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
-from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, PeerDirectory
+from broker.replicas.raft.peer_directory import ADVERTISE_MS, HEARTBEAT_MS, REMEMBERED_MS, PeerDirectory
 from broker.replicas.raft.peer_links import PeerLinks
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -96,7 +96,7 @@ class ClusterMembership:
         self._fatal = env.fatal
         self._ticks = 0
         self._leaders_digest: int | None = None
-        self._use_recorded_brokers_until_ms = scheduler.monotonic_ms() + ADVERTISE_MS
+        self._started_ms = scheduler.monotonic_ms()
         self._fenced_nodes = FencedNodes(disk)
         make_dir_durable(disk, METADATA_DIRECTORY)
         self.join = NodeJoin(
@@ -232,17 +232,23 @@ class ClusterMembership:
         return self.directory.addresses_of([node]).get(node, "")
 
     def brokers(self) -> list[Broker]:
-        """Return the brokers to list in Metadata responses, including this one.
+        """Return the brokers to list in Metadata responses, including this one."""
+        return [
+            one for one in self.recent_brokers(ADVERTISE_MS) if one.id not in self.directory.closed_to_clients
+        ]
+
+    def recent_brokers(self, within_ms: int = REMEMBERED_MS) -> list[Broker]:
+        """Return this broker and the members that were up within this time, even if they have stopped since.
 
         Shortly after the start, members that have sent no heartbeat yet are listed with their recorded addresses.
         """
         members = self.members() or self._configured_peers
-        seen = self.directory.recently_seen(ADVERTISE_MS)
+        seen = self.directory.recently_seen(within_ms)
         brokers = {node: broker for node, broker in seen.items() if node in members}
-        if self._scheduler.monotonic_ms() < self._use_recorded_brokers_until_ms:
+        if self._scheduler.monotonic_ms() < self._started_ms + within_ms:
             brokers = self._recorded_brokers(members) | brokers
         brokers[self.node_id] = self._node.broker
-        return [brokers[node] for node in sorted(brokers) if node not in self.directory.closed_to_clients]
+        return [brokers[node] for node in sorted(brokers)]
 
     def _recorded_brokers(self, members: Iterable[int]) -> dict[int, Broker]:
         found = {}

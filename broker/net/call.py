@@ -63,6 +63,8 @@ _NESTING: Final = frozenset({dict, list, GeneratorType})
 class History(Struct, eq=False):
     """What a connection's earlier requests tell about the state of its client."""
 
+    is_librdkafka: bool = False
+    """According to its ApiVersions request."""
     fetch_offsets: dict[Hashable, int] = {}
     """By partition, the offsets of the last Fetch, where it named the current leader epoch."""
     misdirected_list_offsets: int = 0

@@ -57,7 +57,7 @@ def describe(
         call.answer(brokers=(), cluster_id=None, controller_id=-1, topics=refused)
         return
     found: list[Any] = []
-    pending = Countdown(lambda: _answer(node, call, found, cluster_asked))
+    pending = Countdown(lambda: _answer(node, call, found, cluster_asked, names_topics=bool(wanted)))
 
     def created(name: str, result: ReplicatedTopic | KafkaError) -> None:
         if isinstance(result, KafkaError):
@@ -130,12 +130,17 @@ def _absent(call: Call, name: str | None, topic_id: Any, code: ErrorCode) -> Any
     return {"error_code": code, "name": name, "topic_id": topic_id, "partitions": ()}
 
 
-def _answer(node: NodeOrController, call: Call, topics: Iterable[Any], asked: bool) -> None:
+def _answer(
+    node: NodeOrController, call: Call, topics: Iterable[Any], asked: bool, *, names_topics: bool = False
+) -> None:
     view = node.cluster
+    # librdkafka's send_offsets_to_transaction hangs for good if its cached group coordinator vanishes from this list
+    # (librdkafka issue 5511). Its producers ask for their topics, whereas a tool that lists the cluster names none.
+    brokers = view.members.recent_brokers() if names_topics and call.history.is_librdkafka else view.brokers()
     call.answer(
         brokers=[
             {"node_id": one.id, "host": one.host, "port": one.port, "rack": one.rack}
-            for one in on_listener(view.brokers(), call.caller.listener)
+            for one in on_listener(brokers, call.caller.listener)
         ],
         cluster_id=node.cluster_id,
         controller_id=view.controller(),

@@ -30,6 +30,8 @@ SILENT_MS: Final = 3000
 ADVERTISE_MS: Final = 3 * SILENT_MS
 """A silent node stays in Metadata responses for this long, like Kafka's `broker.session.timeout.ms`. Clients abandon
 their requests to a broker that is no longer listed, which a short pause does not justify."""
+REMEMBERED_MS: Final = 60_000
+"""After this time librdkafka has no requests in flight to a silent node, and no longer takes it for a coordinator."""
 
 Address = tuple[str, int]
 

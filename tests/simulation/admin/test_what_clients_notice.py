@@ -6,7 +6,7 @@ import pytest
 
 from broker.replicas.raft.peer_directory import ADVERTISE_MS
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
-from tests.simulation.cluster.harness.sim_reshapes import Reshaper
+from tests.simulation.cluster.harness.sim_reshapes import Reshaper, layout
 from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from wire.apis import ApiKey
@@ -128,6 +128,10 @@ def test_stopped_node_leaves_metadata_at_once_and_a_dead_one_with_its_session():
     assert listed_brokers(brokers, 0) == listed_brokers(brokers, 1) == [0, 1]
     (partition,) = brokers.metadata("t", 0).partitions
     assert (partition.leader_id, partition.leader_epoch) == (-1, epoch)
+    for software, listed in (("librdkafka", 3), ("sarama", 2)):
+        client = brokers.client(0)
+        client.ask(ApiKey.API_VERSIONS, 3, client_software_name=software, client_software_version="1")
+        assert len(client.ask(ApiKey.METADATA, 9, topics=[{"name": "t"}]).brokers) == listed
     cluster.start_stopped()
     brokers.advance(1_000)
     assert listed_brokers(brokers, 0) == [0, 1, 2]
@@ -146,3 +150,14 @@ def test_delete_topic_enable_is_described_and_honoured(nodes):
     for version, code in ((2, ErrorCode.invalid_request), (5, ErrorCode.topic_deletion_disabled)):
         assert client.ask(ApiKey.DELETE_TOPICS, version, topic_names=["t"]).responses[0].error_code is code
     assert brokers.metadata("t").error_code is ErrorCode.none
+
+
+def test_topics_and_splits_are_refused_at_the_replica_limit_of_any_node():
+    brokers = Deployment(3)
+    brokers.create("t", assignment=[[0, 1, 2]] * 2)
+    full = (brokers.controller + 1) % 3
+    brokers.cluster.members[full].replica_manager.max_replicas = 1
+    brokers.advance(500)
+    assert brokers.create("refused") is ErrorCode.policy_violation
+    assert f"node {full} has room for 1 replicas" in str(layout(brokers.cluster, "split", "t", at=(1,)))
+    assert brokers.create("elsewhere", assignment=[[brokers.controller]]) is ErrorCode.none
