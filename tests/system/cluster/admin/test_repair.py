@@ -3,18 +3,33 @@
 from __future__ import annotations
 
 import shutil
+import uuid
 
 from confluent_kafka.admin import AdminClient, NewTopic
 
+from broker.metadata.data_directory import METADATA_DIRECTORY
+from storage.segment.format import segment_name
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_retention import PARTITIONS, WAIT_LIMIT_S, check_all, wait_until, write
 from tests.system.crash.isolated import isolated
 
 
 def damage_restore_and_wipe_a_node(folder):
-    with Brokers(folder) as brokers:
+    brokers = Brokers(folder)
+    brokers.config = "snapshot_log_bytes = 256\n"
+    with brokers:
         admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
         admin.create_topics([NewTopic("t", PARTITIONS, 3)])["t"].result(WAIT_LIMIT_S)
+        # The wiped node must find the metadata log trimmed.
+        first_segments = [folder / str(node) / METADATA_DIRECTORY / segment_name(1) for node in range(3)]
+
+        def write_metadata():
+            name = uuid.uuid4().hex
+            admin.create_topics([NewTopic(name, 1, 1)])[name].result(WAIT_LIMIT_S)
+            admin.delete_topics([name])[name].result(WAIT_LIMIT_S)
+            return not any(path.exists() for path in first_segments)
+
+        wait_until(write_metadata, "the metadata log is not trimmed")
         acked = {number: {} for number in range(PARTITIONS)}
         for _ in range(3):
             write(brokers, acked, 20)
@@ -56,6 +71,7 @@ def damage_restore_and_wipe_a_node(folder):
         brokers.kill((victim + 1) % 3)
         write(brokers, acked, 5)
         assert set(check_all(brokers, acked).values()) == {0}
+        assert f"{METADATA_DIRECTORY}: installed a peer's segments" in brokers.log(victim)
         assert "Traceback" not in brokers.log(victim)
 
 

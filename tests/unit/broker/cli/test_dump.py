@@ -12,6 +12,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from broker.cli.main import main
+from broker.security.audit import REDACTED
+from broker.security.records import USERS
 from raftish.core.membership import Membership, encode
 from storage.segment.numbering import MEMBERSHIP, NOOP, Entry
 from tests.support.sim.layout import seal
@@ -19,6 +21,8 @@ from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields
 from tests.support.sim.sealed import export
 from tests.unit.storage.replica_chains import Chain
+from tests.unit.txn.store.metastore_model import Pair
+from txn.store import Put
 from wire.apis import ApiKey
 from wire.records.encoding import Record, build_batch
 
@@ -219,6 +223,18 @@ def test_metadata_dump_lists_records_and_the_damage_of_a_segment(data: Path) -> 
     sealed.write_bytes(damaged)
     (problem,) = of("problem", items(sealed, exit_code=1))
     assert problem["position"] == puts[0]["position"]
+
+
+def test_password_hashes_are_hidden_in_batches_and_snapshots(tmp_path: Path) -> None:
+    pair = Pair()
+    pair.open()
+    pair.apply([Put(f"{USERS}alice", "the hash")])
+    pair.group.snapshot()
+    pair.scheduler.advance(100)
+    for segment in pair.group.log.replica.segments:
+        (tmp_path / Path(segment.path).name).write_bytes(pair.disk.content(segment.path))
+    assert [one["value"] for one in of("put", items(tmp_path, "--records"))] == [REDACTED] * 2
+    assert "the hash" not in run(tmp_path, "--records").output
 
 
 def test_replicated_segment_dump_shows_raft_indexes_and_control_entries(tmp_path: Path) -> None:
