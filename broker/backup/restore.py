@@ -35,7 +35,8 @@ from wire.errors import ErrorCode, KafkaError
 CONCURRENT_RANGES: Final = 6
 RECORDS_PER_BATCH: Final = 500
 TOPICS_PER_STEP: Final = 50
-LEADER_WAIT_MS: Final = 60_000
+STALLED_MS: Final = 60_000
+"""A restore gives up when a range or a shard still fails this long after its last progress."""
 PRODUCER_ID_GAP: Final = 1 << 30
 """The old cluster gave out further producer ids after its backup. New producers get none of those."""
 
@@ -265,7 +266,7 @@ class Restoration:
         for name, record in sinks.items():
             request_for(name).sinks[name] = record
         for request in (request for queue in requests.values() for request in queue):
-            await with_retries(term, partial(send, request), LEADER_WAIT_MS)
+            await with_retries(term, partial(send, request), STALLED_MS)
 
 
 async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, is_own: bool) -> None:
@@ -275,7 +276,7 @@ async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, i
     ranges = iter([(one, first, last) for one in targets for first, last in one.topic(term).spans])
 
     async def poll(target: Target, first: int) -> int:
-        """Return the first partition that may be unfinished. A range can be split or merged at any time."""
+        """Wait for progress, and return the first partition that may be unfinished. Ranges may be split or merged."""
         group, last = next(one for one in target.topic(term).groups if first <= one[1])
         spans = {
             index: target.source.spans[index]
@@ -284,7 +285,10 @@ async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, i
         }
         if not offset_count(spans):
             return last + 1
-        response = await term.ask(term.leader(group), FillRangeRequest(group, target.source, is_own))
+        request = FillRangeRequest(group, target.source, is_own)
+        response = await term.ask(term.leader(group), request)
+        while isinstance(response, Working) and response.done <= done.get((target.name, first), 0):
+            response = await term.ask(term.leader(group), request)
         done[target.name, first] = response.done if isinstance(response, Working) else offset_count(spans)
         report(Progress("restoring records", min(sum(done.values()), total), total))
         return first if isinstance(response, Working) else last + 1
@@ -292,7 +296,9 @@ async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, i
     async def work() -> None:
         for target, first, last in ranges:
             while first <= last:
-                first = await with_retries(term, partial(poll, target, first), LEADER_WAIT_MS)
+                first = await with_retries(
+                    term, partial(poll, target, first), STALLED_MS, ErrorCode.kafka_storage_error
+                )
 
     await gather(work() for _ in range(CONCURRENT_RANGES))
 

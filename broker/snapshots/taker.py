@@ -37,8 +37,10 @@ Select = Callable[[], Sequence[ReplicatedTopic]]
 """Returns the topics that a snapshot would cover now. It may raise KafkaError."""
 
 
-async def with_retries(term: ControllerTerm, attempt: Callable[[], Awaitable[T]], timeout_ms: int) -> T:
-    """Repeat `attempt` with backoff while it fails because a leader or a node is unavailable.
+async def with_retries(
+    term: ControllerTerm, attempt: Callable[[], Awaitable[T]], timeout_ms: int, *also: ErrorCode
+) -> T:
+    """Repeat `attempt` with backoff while it fails because a leader or a node is unavailable, or with `also`.
 
     Raises:
         KafkaError: REQUEST_TIMED_OUT with the last cause, or any other error of `attempt`.
@@ -48,7 +50,7 @@ async def with_retries(term: ControllerTerm, attempt: Callable[[], Awaitable[T]]
         try:
             return await attempt()
         except KafkaError as error:
-            if error.code not in (ErrorCode.leader_not_available, ErrorCode.not_leader_or_follower):
+            if error.code not in (ErrorCode.leader_not_available, ErrorCode.not_leader_or_follower, *also):
                 raise
             if term.scheduler.monotonic_ms() + backoff_ms > deadline_ms:
                 raise KafkaError(ErrorCode.request_timed_out, error.message) from None

@@ -276,6 +276,22 @@ def test_a_log_that_starts_inside_a_batch_is_restored_split_merged_and_rebuilt(
     assert new.contents() == [{2: b"c"}, ALL[1]]
 
 
+def test_a_restore_outlasts_an_outage_of_the_store_but_gives_up_on_a_damaged_object() -> None:
+    new = Site(1, old_site())
+    request = Restore(token=uuid4())
+    new.client().send_private(ApiKey.SEALOG_BACKUP, request)
+    new.scheduler.run_until(lambda: new.node(0).topics.get("t"))
+    new.bucket.is_down = True
+    new.advance(3_000)
+    new.bucket.heal()
+    assert new.contents() == ALL
+    (key,) = new.backup_segments()
+    new.bucket.objects[key] = new.bucket.objects[key][::-1]
+    new.bucket.max_delay_ms = 3_000
+    assert f"{key} does not match its checksum" in new.refusal("restore", "--yes", "t", "--as", "u")
+    assert new.leaders("u") == [-1, -1]
+
+
 def test_a_dry_run_checks_the_settings_and_changes_nothing() -> None:
     def dry_run(*args: str, exit_code: int = 0) -> str:
         return new.sealog("restore", "--dry-run", *args, exit_code=exit_code).stderr
