@@ -191,6 +191,24 @@ def test_backups_are_scheduled_limited_and_monitored(size: int) -> None:
     assert site.node(0).monitor.describe_node().last_backup_ms > last_ms
 
 
+def test_a_segment_of_many_blocks_and_more_offsets_than_fit_in_a_message_are_restored() -> None:
+    site = Site(1, segment_bytes=1 << 30)
+    site.create_topic({}, partitions=1)
+    site.append(0, 12, size_bytes=900_000)
+    producer, groups = site.transaction(), [f"group {number}" for number in range(12)]
+    for offset, group in enumerate(groups):
+        site.send_offset(producer, offset, group=group)
+    site.finish(producer)
+    with (
+        patch("broker.snapshots.watches.PAGE_RECORDS", 5),
+        patch("broker.backup.restore.RECORDS_PER_BATCH", 2),
+    ):
+        site.back_up()
+        new = restored(site)
+    assert new.contents() == site.contents()
+    assert [new.group_offset(group) for group in groups] == list(range(12))
+
+
 def test_verify_names_damaged_and_missing_objects_and_a_new_backup_replaces_them() -> None:
     site = Site(1)
     site.create_topic({})
@@ -216,7 +234,7 @@ def test_a_backup_fails_if_the_nodes_do_not_share_their_store() -> None:
 
 
 @pytest.mark.parametrize("seed", range(campaign_size("SEALOG_BACKUP_SEEDS", 1, soak=30)))
-def test_every_listed_backup_stays_valid_through_power_cuts_and_store_faults(seed: int) -> None:
+def test_every_listed_backup_stays_valid_through_node_and_store_faults(seed: int) -> None:
     rng, site = random.Random(seed), Site(3, backup=BackupConfig(interval_ms=200, keep=2))
     site.bucket.random.seed(seed)
     site.create_tiered(partitions=1)
@@ -231,7 +249,9 @@ def test_every_listed_backup_stays_valid_through_power_cuts_and_store_faults(see
         site.finish(producer)
         site.seal()
         site.advance(rng.randrange(400))
-        site.cluster.cut_power(rng.choice([site.controller, rng.randrange(3)]))
+        # An isolated controller still reaches the store.
+        fault = rng.choice([site.cluster.cut_power, site.cluster.isolate])
+        fault(rng.choice([site.controller, rng.randrange(3)]))
         site.advance(rng.randrange(1_500))
         site.cluster.heal()
         site.advance(2_000)

@@ -1,6 +1,6 @@
 """Overrides internal storage sizes, so that rolls, checkpoints and snapshots happen every few records.
 
-The knob `short_waits` also shortens the fixed waits of joins, placement and the scrubber, so that they end under load.
+The knob `short_waits` shortens the waits of joins, placement, snapshots and the scrubber, so that they end under load.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from broker.controller import placement_driver, shard_ranges
 from broker.metadata.placement import Policy
 from broker.metadata.topic import Rules
 from broker.replicas.integrity import scrubber
+from broker.snapshots import pauses
 from storage.segment.layout import LogConfig
 from txn.store import Options
 
@@ -27,6 +28,7 @@ _SHORT_WAITS = (
     (placement_driver, "PASS_INTERVAL_MS", 300),
     (placement_driver, "TRANSFER_TIMEOUT_MS", 1_500),
     (placement_driver, "Policy", _POLICY),
+    (pauses, "REST_FACTOR", 1),
     (scrubber, "PAUSE_MS", 300),
 )
 

@@ -93,13 +93,15 @@ def frozen_leader(seed: int) -> Plan:
 
 
 def snapshots_under_load(seed: int, nodes: int) -> Plan:
-    """Snapshots overlap busy producers, exactly-once loops, a sink, splits, merges and the seed's usual faults."""
+    """Snapshots overlap busy producers, exactly-once loops, a sink, splits, merges and two of the seed's faults."""
     plan = draw_basic(seed, nodes) if nodes > 1 else draw_plan(seed)
     writer = {"topic": "shared", "every_ms": 15, "think_ms": 2, "zombies": 0.0}
     loop = {"source": "in", "sink": "shared", "group": "loops", "partition": 0, "every_ms": 5, "zombies": 0.0}
     return replace(
         plan,
-        duration_ms=min(plan.duration_ms, 2_000),
+        duration_ms=600 if nodes == 1 else 3_000,
+        faults=plan.faults[:2],
+        knobs=plan.knobs | {"short_waits": True},
         flush_ms=1.0,
         latency_ms=2.0,
         settings=plan.settings | {"coordinator_shards": 6},

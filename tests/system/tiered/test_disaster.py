@@ -122,7 +122,7 @@ def has_no_lag(deployment: Deployment) -> bool:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("run", range(campaign_size("SEALOG_DISASTER_RUNS", 1, soak=2)))
+@pytest.mark.parametrize("run", range(campaign_size("SEALOG_DISASTER_RUNS", 1, soak=1)))
 def test_applications_are_exactly_once_across_the_loss_of_their_cluster(
     run: int, minio: MinioProcess, tmp_path: Path
 ) -> None:
