@@ -149,19 +149,6 @@ class MetaStore:
         """
         self._journal.when_durable(lsn, callback)
 
-    def when_record_durable(self, key: str, callback: Callback) -> None:
-        """Like `when_durable`, for the current record of `key`.
-
-        Use this before repeating a recorded outcome to a client, because `get` returns a record as soon as it is
-        applied, even if its flush later fails. If the store no longer accepts batches, the callback always gets an
-        error, because the caller's own state may be ahead of the record.
-        """
-        record = self.get(key)
-        if self.failure is None:
-            self.when_durable(record.version if record is not None else self.lsn, callback)
-        else:
-            self.when_replicated(callback)  # A barrier fails when the term has ended.
-
     @property
     def failure(self) -> StoreFailed | None:
         """The error that failed the store, or None."""

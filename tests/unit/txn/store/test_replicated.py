@@ -114,8 +114,7 @@ def test_lsn_of_an_old_term_is_not_confused_with_a_new_batch() -> None:
     assert node.view.durable_lsn == 4
     old.when_durable(2, node.tell("committed"))
     old.when_durable(lsn, node.tell("unknown"))
-    old.when_record_durable("/b", node.tell("record"))
-    assert sorted(node.told()) == [("committed", OK), ("record", NotLeading), ("unknown", OutcomeUnknown)]
+    assert sorted(node.told()) == [("committed", OK), ("unknown", OutcomeUnknown)]
     assert old.durable_lsn == 2
 
 
