@@ -153,8 +153,7 @@ async def read_once(
             continue
         actor.world.count("records read", len(records))
         actor.world.count("fetches without a last stable offset", part.last_stable_offset < 0)
-        # A single broker's coordinator always answers, unless a disk error has stopped its log.
-        if part.last_stable_offset < 0 and not (actor.world.is_cluster or actor.world.had_disk_errors):
+        if part.last_stable_offset < 0 and not actor.world.may_lack_stable_offset(topic):
             actor.world.faults_found.append(f"a fetch of {topic}-{partition} got no last stable offset")
         positions[partition] = position
         found[partition] = Read(

@@ -460,7 +460,7 @@ def test_no_acknowledged_record_is_lost_when_wipes_meet_other_faults(seed: int) 
     assert_nothing_is_lost(cluster, writer)
 
 
-@pytest.mark.parametrize("tail", ["flipped", "unfinished"])
+@pytest.mark.parametrize("tail", ["flipped", "zeroed", "unfinished"])
 def test_after_a_process_restart_a_damaged_last_entry_is_told_from_an_unfinished_one(tail: str) -> None:
     cluster, writer = cluster_with_records(factor=1)
     (node,) = roles(cluster)
@@ -471,11 +471,14 @@ def test_after_a_process_restart_a_damaged_last_entry_is_told_from_an_unfinished
         cluster.whole()
     path, end = replica.active.path, replica.active.end
     cluster.cut_power(node)
-    disk.overwrite(path, end - 4, b"\xff" if tail == "flipped" else bytes(4))
+    if tail == "unfinished":
+        disk.overwrite(path, end, b"the start of an entry")
+    else:
+        disk.overwrite(path, end - 4, b"\xff" if tail == "flipped" else bytes(4))
     cluster.start(node, reboot=False)
-    if tail == "flipped":
+    if tail != "unfinished":
         cluster.run_until(lambda: Kind.REPLICA_LOST in problems(cluster, node))
-        assert "no power cut can have torn" in problems(cluster, node)[Kind.REPLICA_LOST]
+        assert "was durable up to" in problems(cluster, node)[Kind.REPLICA_LOST]
     else:
         cluster.whole()
         assert cluster.members[node].replica_manager.replica_of(group_of(cluster)).leads

@@ -77,9 +77,11 @@ class World:
     def is_cluster(self) -> bool:
         return self.plan.nodes > 1
 
-    @property
-    def had_disk_errors(self) -> bool:
-        return bool(self.stats["fault: io_error"] or self.stats["fault: disk_full"])
+    def may_lack_stable_offset(self, topic: str) -> bool:
+        """A single broker reports -1 only if a disk error stops a log, or a split or merge overlaps the fetch."""
+        if self.is_cluster or self.stats["fault: io_error"] or self.stats["fault: disk_full"]:
+            return True
+        return any(one.kind == "layout" and topic in one.options["topics"] for one in self.plan.actors)
 
     def cluster_nodes(self) -> list[ClusterMachine]:
         """Return the machines of a cluster that are in service, whether or not they are up."""
