@@ -64,7 +64,8 @@ export const skipRecord = (view, groups, at) => previewAction(view, {
 });
 
 export const skipForAGroup = (view, at) => get("groups").then((all) => {
-  const groups = all.filter((one) => one.topics.includes(at.topic));
+  // A group that failed on its very first record has no topics yet.
+  const groups = [...all.filter((one) => one.topics.includes(at.topic)), ...all.filter((one) => !one.topics.length)];
   return groups.length ? skipRecord(view, groups, at) : toast(`No consumer group that you may see reads ${at.topic}.`);
 }, (error) => toast(error.message));
 
