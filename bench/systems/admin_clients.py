@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, Self
 
-from broker.config.listeners import split_address
+from wire.addresses import split_address
 from wire.admin import cluster, layouts, private_api, snapshots
 from wire.apis import ApiKey
 from wire.client import Connection

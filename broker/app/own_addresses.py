@@ -14,8 +14,8 @@ import time
 from typing import Final
 
 from broker.config.broker_config import BrokerConfig, listeners_of, peer_listen_address
-from broker.config.listeners import split_address
 from broker.config.sources import ConfigError
+from wire.addresses import split_address
 
 log = logging.getLogger("sealog")
 

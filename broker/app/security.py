@@ -15,14 +15,7 @@ from logging.handlers import RotatingFileHandler
 from typing import Final, Protocol
 
 from broker.config.broker_config import BrokerConfig, listeners_of
-from broker.config.listeners import (
-    DEFAULT_LISTENER,
-    Address,
-    Listener,
-    is_loopback,
-    is_wildcard,
-    join_address,
-)
+from broker.config.listeners import DEFAULT_LISTENER, Address, Listener, is_loopback, is_wildcard
 from broker.config.sources import ConfigError
 from broker.net.listener import ListenerSecurity
 from broker.net.server import Server
@@ -33,6 +26,7 @@ from broker.security.credentials import parse_credentials
 from broker.security.mechanisms import Identity, LoginFailed, LoginUnavailable
 from broker.security.tls import PrincipalMapper, TlsContext
 from storage.io.clock import Scheduler
+from wire.addresses import join_address
 
 log = logging.getLogger("sealog")
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 import click
 
 from broker.cli.diagnosis import connection_hint
-from broker.config.listeners import split_address
 from broker.security.audit import COMMAND_CLIENT_ID
+from wire.addresses import split_address
 from wire.client import PLAINTEXT, AuthenticationError, ClientSecurity, read_properties
 from wire.client.routing import Client, Unavailable
 from wire.client.tcp import TcpTransport

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Final
 
-from broker.config.listeners import split_address
+from wire.addresses import split_address
 from wire.apis import ApiKey
 from wire.client import AuthenticationError, ClientSecurity, Connection
 

@@ -12,10 +12,11 @@ from typing import Annotated, Literal
 import msgspec
 from msgspec import Meta
 
-from broker.config.listeners import Listener, resolve_listeners, split_address
+from broker.config.listeners import Listener, resolve_listeners
 from broker.config.security_config import ListenerConfig, SecurityConfig
 from broker.config.sources import DEFAULT, ConfigError, Settings
 from storage.tiered.urls import check_url
+from wire.addresses import split_address
 from wire.schemas.settings import RegistrySettings, parse_urls
 
 Positive = Annotated[int, Meta(ge=1)]

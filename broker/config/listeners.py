@@ -16,8 +16,7 @@ from broker.config.security_config import (
     SecurityProtocol,
     TlsConfig,
 )
-from wire.addresses import join_address as join_address
-from wire.addresses import split_address as split_address
+from wire.addresses import split_address
 
 DEFAULT_LISTENER: Final = "default"
 """The name of the listener that the top-level setting `listen` describes."""

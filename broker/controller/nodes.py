@@ -26,7 +26,6 @@ from enum import Enum
 from typing import Final, NamedTuple, Protocol
 
 from broker.config.broker_settings import BrokerSettings
-from broker.config.listeners import join_address
 from broker.controller.node_join import NodeJoin
 from broker.metadata.moves import has_majority, removal_obstacle
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState, views
@@ -45,6 +44,7 @@ from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Paced, Scheduler
 from txn import keys
 from txn.store import MetaStore, MetaStoreError
+from wire.addresses import join_address
 from wire.admin.cluster import LayoutChange
 from wire.errors import KafkaError
 

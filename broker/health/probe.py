@@ -11,7 +11,7 @@ from uuid import UUID
 
 from msgspec.structs import replace
 
-from broker.config.listeners import DEFAULT_LISTENER, join_address
+from broker.config.listeners import DEFAULT_LISTENER
 from broker.controller.link import ControllerLink
 from broker.coordinator.manager import ShardManager
 from broker.groups import group_views
@@ -32,6 +32,7 @@ from txn.core.stats import TransactionStats
 from txn.participant.partition import Partition
 from txn.records import State
 from txn.transaction import Transaction
+from wire.addresses import join_address
 from wire.admin.cluster import LayoutChange, Range
 from wire.admin.cluster import Node as Member
 

@@ -14,9 +14,10 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from broker.config.broker_config import DEFAULT_ADMIN_LISTEN
-from broker.config.listeners import is_loopback, join_address, split_address
+from broker.config.listeners import is_loopback
 from broker.config.sources import ConfigError
 from broker.http.context import HttpContext
+from wire.addresses import join_address, split_address
 
 log = logging.getLogger("sealog")
 

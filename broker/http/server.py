@@ -17,7 +17,6 @@ from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from broker.admin.scan_process import ScanProcess
-from broker.config.listeners import split_address
 from broker.http import api, browser_guard
 from broker.http.authentication import HttpAuthenticator
 from broker.http.context import HttpContext
@@ -28,6 +27,7 @@ from broker.security.caller import Caller
 from broker.security.visibility import Visibility
 from raftish.net.pending_connections import TlsServer
 from txn.ledger import Ledger, Policy, Resource
+from wire.addresses import split_address
 from wire.client.routing import Client, Unavailable
 from wire.errors import ErrorCode, KafkaError
 

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from broker.config.listeners import split_address
 from broker.metadata.cluster_view import METADATA, RangeStatus
 from broker.metadata.node_registry import NodeRecord, NodeState
 from raftish.core.membership import MAX_MEMBERS
+from wire.addresses import split_address
 from wire.admin import cluster as messages
 from wire.errors import ErrorCode, KafkaError
 

@@ -10,8 +10,9 @@ from typing import Final, NamedTuple
 
 import click
 
-from broker.config.listeners import is_wildcard, join_address, split_address
+from broker.config.listeners import is_wildcard
 from broker.security.certificates import CertificateAuthority
+from wire.addresses import join_address, split_address
 
 CLIENT_PORT: Final = 9092
 PEER_PORT_DISTANCE: Final = 100

@@ -24,8 +24,9 @@ from broker.cli.security.files import (
     write_files,
 )
 from broker.cli.security.users import initial_user_line
-from broker.config.listeners import is_wildcard, join_address, split_address
+from broker.config.listeners import is_wildcard
 from broker.security.certificates import CERTIFICATE_DAYS, CertificateAuthority
+from wire.addresses import join_address, split_address
 
 DEFAULT_LISTEN = f"127.0.0.1:{CLIENT_PORT}"
 

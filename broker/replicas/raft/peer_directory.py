@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final, Protocol
 
-from broker.config.listeners import join_address, split_address
 from broker.metadata.cluster_view import Broker
 from broker.peers.membership import NodeHeartbeat, NodeStopping
 from broker.peers.protocol import CODEC
@@ -20,6 +19,7 @@ from raftish.host.interfaces import Network
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import RpcEndpoint
 from storage.io.clock import Periodic, Scheduler
+from wire.addresses import join_address, split_address
 
 log = logging.getLogger("sealog")
 
