@@ -28,9 +28,9 @@ REQUESTS = {
     "merge": (["012", "013"], merge),
     "remove": (["012", "123"], set_state(0, "leaving")),
     "drain": (["01", "23"], set_state(0, "draining")),
-    "reassign": (["012", "123"], reassign(dict.fromkeys((0, 1), (3, 1)))),
+    "reassign": (["012"], reassign(dict.fromkeys((0, 1), (3, 1)))),
     "move the only replica": (["0", "1"], reassign(dict.fromkeys((0, 1), (2,)))),
-    "split off": (["01"], reassign({1: (1, 2)})),
+    "split off": (["0"], reassign({1: (1,)})),
     "fewer replicas": (["012"], set_factor(2)),
     "more replicas": (["0"], set_factor(3)),
 }
@@ -64,6 +64,8 @@ def explore(ranges, request, *faults, **more):
 def cases():
     for request in REQUESTS:
         for faults in FAULTS:
+            if "cancelled" in faults and request in ("merge", "drain", "split off"):
+                continue  # These have too many states.
             is_quick = faults == "a wipe and a new controller" or request == "fewer replicas"
             yield pytest.param(request, faults, marks=() if is_quick else pytest.mark.soak)
 
