@@ -329,20 +329,13 @@ _PRODUCERS = tuple(
 )
 
 _CONSUMER_GROUPS = (
-    *(
-        Difference(
-            reason="A classic member with a malformed subscription that joins a KIP-848 group gets a specific "
-            "error and its own member id.",
-            api="join_group",
-            field=field,
-            kafka=kafka,
-            sealog=sealog,
-            case="a_group_of_the_new_protocol_seen_by_others.*",
-        )
-        for field, kafka, sealog in (
-            ("error_code", "unknown_server_error", "inconsistent_group_protocol"),
-            ("member_id", "", ANY),
-        )
+    Difference(
+        reason="The error for a classic member with a malformed subscription repeats its member id.",
+        api="join_group",
+        field="member_id",
+        kafka="",
+        sealog=ANY,
+        case="a_group_of_the_new_protocol_seen_by_others.*",
     ),
     Difference(
         reason="A topic pattern is resolved during the heartbeat. Kafka resolves it in the background.",
