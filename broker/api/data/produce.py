@@ -173,7 +173,9 @@ def _write(
     batch: Buffer,
 ) -> ProducePartitionResult:
     """Append a valid batch if its producer may write it, and note what the response has to wait for."""
-    log, node = partition.log, state.node
+    log, node, call, index = partition.log, state.node, state.call, partition.index
+    # First, because a retry that is refused for good must no longer hold back later batches.
+    overtakes = retried_batches.overtakes(call, key, index, header) if call.first_sequences else False
     write = state.writes.get(log)
     if write is None:
         write = state.writes[log] = RangeWrite(state)
@@ -188,7 +190,7 @@ def _write(
     elif node.participants.is_writing(partition, header.producer_id, header.producer_epoch):
         raise produce_errors.OpenTransactionError
 
-    appended = _append_in_sequence(write, key, partition, header, batch, writer)
+    appended = _append_in_sequence(write, key, partition, header, batch, writer, overtakes)
 
     if writer is None or writer.durable or write.replica_wait is not None:
         write.lsn = max(write.lsn, appended.lsn)  # A duplicate has an old position.
@@ -203,10 +205,10 @@ def _write(
     partition.bytes_in += header.size_bytes
     partition.records_in += header.record_count
     result = ProducePartitionResult(
-        partition.index, NO_ERROR, appended.base_offset, NO_TIMESTAMP, partition.earliest_offset
+        index, NO_ERROR, appended.base_offset, NO_TIMESTAMP, partition.earliest_offset
     )
     if header.attributes & LOG_APPEND_TIME_BIT:
-        stored = log.batch_at(partition.index, appended.base_offset) if appended.duplicate else header
+        stored = log.batch_at(index, appended.base_offset) if appended.duplicate else header
         result.log_append_time = stored.max_timestamp if stored is not None else NO_TIMESTAMP
     write.accepted.append((partition, result))
     return result
@@ -219,11 +221,11 @@ def _append_in_sequence(
     header: BatchHeader,
     batch: Buffer,
     writer: Writer | None,
+    overtakes: bool,
 ) -> Appended:
     """Append a batch if it continues its producer's sequence numbers, or follows a gap that can be explained."""
     call, index = write.state.call, partition.index
     txn_seq = writer.key[2] if writer is not None else 0
-    overtakes = retried_batches.overtakes(call, key, index, header) if call.first_sequences else False
     try:
         appended = partition.log.append(index, header, batch, txn_seq, True)
         # Under transactions v2 no gap is forgiven, so no later batch can take the place of the first.

@@ -208,3 +208,17 @@ def test_a_later_batch_does_not_overtake_one_that_must_be_retried(brokers: Deplo
     for one in (first, second):
         client.wait(send_produce(client, "t", one))
     assert values(brokers, "t") == [b"0", b"1"]
+
+
+def test_a_batch_whose_retry_has_failed_for_good_holds_back_no_later_batch() -> None:
+    brokers = Deployment(1)
+    brokers.add_topic("t")
+    client = brokers.leader()
+    first, second = (batch([b"%d" % at], pid=7, epoch=0, sequence=at) for at in range(2))
+    retry = batch([b"0"], pid=7, epoch=0, sequence=0, transactional=True)
+    sent = first[:-1] + b"\xff", retry, second
+    assert [produced(client.wait(send_produce(client, "t", one))).error_code for one in sent] == [
+        ErrorCode.corrupt_message,
+        ErrorCode.transactional_id_authorization_failed,
+        ErrorCode.none,
+    ]
