@@ -24,7 +24,7 @@ from storage.io.histogram import stopwatch
 from txn.core.fanout import LOST, Fanout, by_participant
 from txn.core.journal import Journal, unless_failed
 from txn.core.node import Node
-from txn.core.table import TransactionTable
+from txn.core.table import ABORTS_PER_STEP, TransactionTable
 from txn.messages import (
     MAX_DEFERRED_PERIODS,
     RETRY_MS,
@@ -311,9 +311,13 @@ class CommitProtocol:
     def _tick(self) -> None:
         self._is_ticking = False
         now_ms = self._scheduler.now_ms()
-        for one in self._votes.retry():
-            if one.deadline_ms <= now_ms and one.state is PREPARING and one.unanswered and not one.must_wait:
-                self.force_abort(one, AbortCause.TIMEOUT)
+        overdue = [
+            one
+            for one in self._votes.retry()
+            if one.deadline_ms <= now_ms and one.state is PREPARING and one.unanswered and not one.must_wait
+        ]
+        for one in overdue[:ABORTS_PER_STEP]:
+            self.force_abort(one, AbortCause.TIMEOUT)
         for one in self._aborts.retry():
             if one.deadline_ms <= now_ms and one in self._unanswered_aborts:
                 self._stop_waiting(one)

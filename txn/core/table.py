@@ -13,11 +13,13 @@ from txn.core.journal import STALL_RETRY_MS, Journal
 from txn.core.node import Node
 from txn.ledger import Ledger, Resource
 from txn.records import Deleted, Header
-from txn.transaction import NEVER_MS, Transaction, TransactionalId
+from txn.transaction import NEVER_MS, OPEN, Transaction, TransactionalId
 from wire.errors import ErrorCode, KafkaError
 
 MAX_TIMER_MS: Final = 60_000
 """The deadline timer fires at least this often, in case the wall clock jumps."""
+ABORTS_PER_STEP: Final = 200
+"""How many transactions the coordinator aborts at once of its own accord. Thousands would stall the event loop."""
 SPARE_SEQS: Final = 1 << 20
 """A term ends with this many txn_seqs left, far more than transactions can begin until it has ended."""
 SMALL_NAME_BYTES: Final = 2_048
@@ -35,7 +37,7 @@ class TransactionTable:
     Attributes:
         by_key: Every transaction that has a record.
         by_deadline: (deadline, key, transaction) of those that are open or ending, sorted.
-        on_deadline: Called with each of those that is past its deadline (T9).
+        on_deadline: Called with each open one that is past its deadline (T9).
         end_term: Called once, when the term's txn_seqs are about to run out. A later term has new ones.
     """
 
@@ -149,9 +151,11 @@ class TransactionTable:
             return
         started = stopwatch()
         count = bisect_left(self.by_deadline, (now_ms + 1,))
-        due = self.by_deadline[:count]
+        due = [one for _, _, one in self.by_deadline[:count] if one.state is OPEN]
         self._node.stats.index_query_latency.observe(stopwatch() - started)
-        if count < len(self.by_deadline) and self.by_deadline[count][0] != NEVER_MS:
+        if len(due) > ABORTS_PER_STEP:
+            self._set_timer(now_ms)
+        elif count < len(self.by_deadline) and self.by_deadline[count][0] != NEVER_MS:
             self._set_timer(self.by_deadline[count][0])
-        for _, _, transaction in due:
+        for transaction in due[:ABORTS_PER_STEP]:
             self.on_deadline(transaction)

@@ -66,7 +66,7 @@ class MultiProducerTransaction:
     """The version of its record in the store."""
     state: GroupState = GroupState.OPEN
     superseded: set[str] = field(default_factory=set)
-    winners: list[Winner] = field(default_factory=list)
+    winners: set[Winner] = field(default_factory=set)
     members: dict[keys.TxnKey, Transaction] = field(default_factory=dict)
     recovering: set[keys.TxnKey] = field(default_factory=set)
     """The members whose votes a new coordinator has yet to decide. `busy` is set meanwhile."""
@@ -134,7 +134,7 @@ class MultiProducerTransaction:
             "generation": self.generation,
             "deadline_ms": self.deadline_ms,
             "superseded": sorted(self.superseded),
-            "winners": [list(winner) for winner in self.winners],
+            "winners": [list(winner) for winner in sorted(self.winners)],
             "owner": self.owner,
         }
 
@@ -151,7 +151,7 @@ class MultiProducerTransaction:
             version,
             GroupState(record["state"]),
             set(record["superseded"]),
-            [(name, producer_id, epoch) for name, producer_id, epoch in record["winners"]],
+            {(name, producer_id, epoch) for name, producer_id, epoch in record["winners"]},
             owner=record.get("owner", ""),
         )
 

@@ -24,7 +24,7 @@ from txn.core.commit_protocol import CommitProtocol
 from txn.core.identities import Identities, refusals
 from txn.core.journal import STALL_RETRY_MS, Journal, ShardStores, unless_failed
 from txn.core.node import Node
-from txn.core.table import MAX_TIMER_MS, TransactionTable
+from txn.core.table import ABORTS_PER_STEP, MAX_TIMER_MS, TransactionTable
 from txn.ledger import Resource
 from txn.multi_producer.state import (
     OFFSETS_MEMBER,
@@ -41,6 +41,8 @@ from wire.errors import ErrorCode, KafkaError
 
 ATTEMPT_BYTES = 1_024
 """The memory of a superseded attempt's name."""
+BUSY_RETRY_MS = 100
+"""How often an overdue batch is checked while it waits for its members."""
 SINKS_PER_STEP = 1_000
 """How many sinks the expiry inspects in one event-loop iteration."""
 
@@ -287,14 +289,14 @@ class MultiProducerTransactions:
                 group.attempt = attempt
             group = self._current(group, sink, batch, attempt)
             chosen = group.voted(winners)
-            group.winners = list(winners)
+            group.winners = set(winners)
             group.move(GroupState.COMMITTED)
             members = sum(name != sink + OFFSETS_MEMBER for name, _, _ in winners)
             try:
                 lsn = self._apply_commit(group, members, fingerprint)
             except LimitExceeded as error:
                 # Nothing was written, so the batch must stay open for an abort or its deadline.
-                group.state, group.winners = GroupState.OPEN, []
+                group.state, group.winners = GroupState.OPEN, set()
                 message = f"the members' transactional ids do not fit in one record: {error}"
                 raise KafkaError(ErrorCode.policy_violation, message) from error
             group.busy = True
@@ -400,7 +402,7 @@ class MultiProducerTransactions:
             self._exclude_members(group)
 
     def extend(self, sink: str, batch: int, attempt: str, timeout_ms: int, reply: OutcomeReply) -> None:
-        """Move the deadline of an undecided attempt and its open members to `timeout_ms` from now."""
+        """Move the deadline of an undecided attempt and its members to `timeout_ms` from now."""
         if self._is_done(sink, batch, reply):
             return
         group = self._groups.get((sink, batch))
@@ -412,9 +414,10 @@ class MultiProducerTransactions:
             self._check_time(timeout_ms)
             group.deadline_ms = self._scheduler.now_ms() + timeout_ms
             self._put(group)
+            self._arm_timer()
             # The members' records may not fit in a batch. A new coordinator takes their deadline from this one.
             for transaction in group.members.values():
-                if transaction.state is State.OPEN:
+                if transaction.holder is not None:  # It is open, or waits for votes.
                     self._table.set_deadline(transaction, max(transaction.deadline_ms, group.deadline_ms))
             outcome = GroupOutcome(batch, attempt, len(group.members), False)
             self._answer_recorded(outcome, reply)
@@ -425,7 +428,7 @@ class MultiProducerTransactions:
     def _exclude_members(self, group: MultiProducerTransaction) -> None:
         """Abort and fence the remaining members. `group` is busy until that is durable."""
         group.busy = True
-        excluded, group.members = group.members, {}
+        excluded, group.members = list(group.members.values()), {}
         left = len(excluded) + 1
 
         def one_done(_: object = None) -> None:
@@ -434,9 +437,14 @@ class MultiProducerTransactions:
             if not left:
                 self._free(group)
 
-        for transaction in excluded.values():
-            self._exclude(transaction, one_done)
+        self._exclude_in_steps(excluded, one_done)
         one_done()
+
+    def _exclude_in_steps(self, members: list[Transaction], one_done: Callable[[object], None]) -> None:
+        for transaction in members[:ABORTS_PER_STEP]:
+            self._exclude(transaction, one_done)
+        if rest := members[ABORTS_PER_STEP:]:
+            self._scheduler.call_later(1, self._exclude_in_steps, rest, one_done)
 
     def _exclude(self, transaction: Transaction, done: Callable[[object], None]) -> None:
         held = self._ids.by_name.get(transaction.transactional_id)
@@ -512,9 +520,9 @@ class MultiProducerTransactions:
             self._timer.cancel()
             self._timer = None
         if self._groups:
-            first = min(group.deadline_ms for group in self._groups.values())
-            delay_ms = min(max(first - self._scheduler.now_ms(), 0) + 1, MAX_TIMER_MS)
-            self._timer = self._scheduler.call_later(delay_ms, self.expire)
+            now_ms = self._scheduler.now_ms()
+            delay_ms = min(max(one.deadline_ms - now_ms, BUSY_RETRY_MS if one.busy else 0) for one in self)
+            self._timer = self._scheduler.call_later(min(delay_ms + 1, MAX_TIMER_MS), self.expire)
 
     # -- persistence
 

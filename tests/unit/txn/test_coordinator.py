@@ -139,7 +139,7 @@ def test_a_member_continues_only_in_the_current_attempt(attempt, state):
 
 def test_a_deciding_record_is_deleted_after_the_outcomes_of_its_members():
     group = MultiProducerTransaction(
-        "s", 1, "a", 1, NEVER_MS, state=GroupState.COMMITTED, winners=[("y", 7, 3)]
+        "s", 1, "a", 1, NEVER_MS, state=GroupState.COMMITTED, winners={("y", 7, 3)}
     )
     member = records(state=State.PREPARING, membership=Membership("s", 1, "a"))
     world = World(*member, StoreBatch(0, {group.key: group.record()}, []))
@@ -280,3 +280,67 @@ def test_only_its_votes_decide_a_durable_or_inherited_commit(durable):
     assert "must wait for the votes" in ended[0].message
     world.vote(KEY)
     assert world.state() is State.COMMITTED
+
+
+@pytest.mark.parametrize("kind", ["open", "committing", "members"])
+def test_many_transactions_time_out_over_several_iterations(kind):
+    keys = [(number, 3, KEY[2] + number) for number in range(500)]
+    group = MultiProducerTransaction("s", 1, "a", 1, TIMEOUT_MS // 2)
+    member = Membership("s", 1, "a") if kind == "members" else None
+    stored = [record for key in keys for record in records(name=str(key), key=key, membership=member)]
+    world = World(*stored, StoreBatch(0, {group.key: group.record()}, []))
+    for key in keys if kind == "committing" else ():
+        world.end(True, str(key), key)
+    world.scheduler.run_until(lambda: world.state(keys[0]) is State.ABORTED)
+    assert world.state(keys[-1]) is not State.ABORTED
+    world.wait(3 * RETRY_MS)
+    assert set(map(world.state, keys)) == {State.ABORTED}
+
+
+# Multi-producer transactions.
+
+
+def voting_member(batch_deadline_ms=TIMEOUT_MS, *, durable=False):
+    """Return a world in which the only member of a batch waits for its participant's vote."""
+    group = MultiProducerTransaction("s", 1, "a", 1, batch_deadline_ms)
+    member = records(membership=Membership("s", 1, "a"), durable=durable)
+    world = World(*member, StoreBatch(0, {group.key: group.record()}, []))
+    world.end(True)
+    world.flush()
+    return world
+
+
+def test_extending_a_batch_also_extends_a_member_that_waits_for_votes():
+    world = voting_member()
+    world.coordinator.multi_producer.extend("s", 1, "a", 5 * TIMEOUT_MS, Mock())
+    world.wait(2 * TIMEOUT_MS)
+    world.vote(KEY)
+    assert (world.state(), world.replies) == (State.PREPARED, [Identity(7, 4)])
+
+
+def test_a_batch_ends_at_its_deadline_although_a_participant_is_silent():
+    world = voting_member()
+    world.wait(2 * TIMEOUT_MS)
+    assert [one.code for one in world.replies] == [ErrorCode.producer_fenced]
+    assert (world.state(), len(world.coordinator.multi_producer)) == (State.ABORTED, 0)
+
+
+def test_a_batch_ends_at_a_deadline_that_was_shortened():
+    world = voting_member(50 * TIMEOUT_MS)
+    world.vote(KEY)
+    world.coordinator.multi_producer.extend("s", 1, "a", TIMEOUT_MS, Mock())
+    world.wait(2 * TIMEOUT_MS)
+    assert world.state() is State.ABORTED
+
+
+def test_an_overdue_batch_that_waits_for_a_vote_is_rarely_checked():
+    world = voting_member(durable=True)
+    batches = world.coordinator.multi_producer
+    batches.abort("s", 1, "a", Mock())
+    batches.expire = Mock(wraps=batches.expire)
+    world.wait(2 * TIMEOUT_MS)
+    assert len(batches) == 1
+    assert batches.expire.call_count <= 10
+    world.vote(KEY)
+    world.wait(TIMEOUT_MS)
+    assert (world.state(), len(batches)) == (State.ABORTED, 0)
