@@ -52,6 +52,10 @@ def run(setting: Setting, *, producers: int, seconds: float, rounds: int) -> Res
             measure(SEALOG)
         found = alternate([SEALOG, WITH_SNAPSHOTS], rounds, measure)
     times = {name: Samples.of_times(answers, TXN) for name, answers in found.items()}
+    result.raw["p99 by round"] = {
+        name: [percentile(one, 99) for one in ms.rounds] for name, ms in times.items()
+    }
+    result.raw["snapshot"] = snapshot_ms
     table = Table("", ["system", "transactions/s", "p50", "p99", "snapshot, p50"])
     for name, ms in times.items():
         rate = percentile([one["per_second"] for one in found[name]], 50)
