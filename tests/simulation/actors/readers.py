@@ -125,6 +125,7 @@ async def read_once(
     """
     begun = len(actor.world.events)
     begun_ms = actor.world.loop.now_ms
+    ranges_before = actor.world.settled_ranges(topic)
     found: dict[int, Read] = {}
     answer = await link.ask(
         ApiKey.FETCH,
@@ -153,7 +154,7 @@ async def read_once(
             continue
         actor.world.count("records read", len(records))
         actor.world.count("fetches without a last stable offset", part.last_stable_offset < 0)
-        if part.last_stable_offset < 0 and not actor.world.may_lack_stable_offset(topic):
+        if part.last_stable_offset < 0 and not actor.world.may_lack_stable_offset(topic, ranges_before):
             actor.world.faults_found.append(f"a fetch of {topic}-{partition} got no last stable offset")
         positions[partition] = position
         found[partition] = Read(

@@ -77,11 +77,30 @@ class World:
     def is_cluster(self) -> bool:
         return self.plan.nodes > 1
 
-    def may_lack_stable_offset(self, topic: str) -> bool:
-        """A single broker reports -1 only if a disk error stops a log, or a split or merge overlaps the fetch."""
+    def settled_ranges(self, topic: str) -> set[int] | None:
+        """Return the Raft groups of a single broker's topic, or None during a split or merge and its elections."""
+        machine = self.machines[0]
+        if self.is_cluster or not machine.serving:
+            return None
+        member = machine.member
+        ranges = {group: one for group, one in member.topics.ranges.items() if one.topic == topic}
+        is_changing = any(
+            one.becomes or (one.parents and not member.view.group_has_committed_in_term(group))
+            for group, one in ranges.items()
+        )
+        return None if is_changing else set(ranges)
+
+    def may_lack_stable_offset(self, topic: str, ranges_before: set[int] | None) -> bool:
+        """A single broker reports -1 only if a disk error stops a log, or a split or merge overlaps the fetch.
+
+        Args:
+            ranges_before: The result of `settled_ranges` when the fetch was sent.
+        """
         if self.is_cluster or self.stats["fault: io_error"] or self.stats["fault: disk_full"]:
             return True
-        return any(one.kind == "layout" and topic in one.options["topics"] for one in self.plan.actors)
+        if not any(one.kind == "layout" and topic in one.options["topics"] for one in self.plan.actors):
+            return False
+        return ranges_before is None or ranges_before != self.settled_ranges(topic)
 
     def cluster_nodes(self) -> list[ClusterMachine]:
         """Return the machines of a cluster that are in service, whether or not they are up."""
