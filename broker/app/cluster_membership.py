@@ -355,6 +355,8 @@ class ClusterMembership:
         if not broker.port or self.join.is_joining:
             return None
         disk_room = self.directory.disk_room[self.node_id] = node.replica_manager.disk_guard.room()
+        damaged = frozenset(node.rebuilds.groups).union(one.number for one in node.replica_manager.faulty())
+        self.directory.damaged_groups[self.node_id] = damaged
         return NodeHeartbeat(
             broker.host,
             broker.port,
@@ -366,6 +368,7 @@ class ClusterMembership:
             generations=self.generations.report(),
             leaders_digest=self._leaders_digest,
             disk_room=disk_room,
+            damaged_groups=tuple(sorted(damaged)),
             deletion_lsn=node.topics.deletion_lsn,
             awaits_metadata=node.rebuilds.awaits_metadata,
             max_replicas=node.replica_manager.max_replicas,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from typing import Final
 
 from broker.metadata.data_directory import METADATA_DIRECTORY
 from broker.metadata.fatal import Fatal
@@ -22,6 +23,10 @@ from storage.io.disk import Disk
 from storage.segment.format import CorruptLog, UnknownFormat
 
 log = logging.getLogger("sealog")
+
+_ADVICE: Final = (
+    "Use the right data directory, or set repair_damaged_replicas = true to rebuild this node from its peers"
+)
 
 
 class LostState:
@@ -50,10 +55,7 @@ class LostState:
             Fatal: Rebuilding is turned off.
         """
         if not self._may_rebuild:
-            raise Fatal(
-                f"{reason}. Use the right data directory, or set repair_damaged_replicas = true "
-                "to rebuild this node from its peers"
-            )
+            raise Fatal(f"{reason}. {_ADVICE}")
         log.error("This node has lost data and rebuilds its replicas from its peers: %s", reason)
         if not self._knows_its_replicas:
             self._losses.content.has_lost_replicas = True
@@ -83,9 +85,14 @@ class LostState:
 
         Raises:
             CorruptLog: The files are damaged, and the replica cannot be rebuilt.
+            Fatal: The files are missing, and rebuilding is turned off.
         """
         table = self._hard_states
-        if not (self._may_rebuild and has_peers and METADATA_GROUP in table):
+        if not (has_peers and METADATA_GROUP in table):
+            return load()
+        if not self._may_rebuild:
+            if not self._disk.list(METADATA_DIRECTORY):
+                raise Fatal(f"the files in {METADATA_DIRECTORY} are missing. {_ADVICE}")
             return load()
         reason = f"{METADATA_DIRECTORY} is empty"
         if self._disk.list(METADATA_DIRECTORY):

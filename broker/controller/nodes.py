@@ -187,7 +187,14 @@ class NodeController:
             since_ms = max(one.since_ms, self._returned_ms.get(one.id, 0))
             limit = directory.max_replicas.get(one.id) or self._topics.config.limits.replicas_per_node
             found.append(
-                replace(one, max_replicas=limit, since_ms=since_ms, room_bytes=room_bytes, is_disk_low=is_low)
+                replace(
+                    one,
+                    max_replicas=limit,
+                    since_ms=since_ms,
+                    room_bytes=room_bytes,
+                    is_disk_low=is_low,
+                    damaged_groups=directory.damaged_groups.get(one.id, frozenset()),
+                )
             )
         return found
 

@@ -29,13 +29,17 @@ def has_majority(voters: Collection[int], nodes: Collection[int]) -> bool:
     return 2 * len(set(voters).intersection(nodes)) > len(voters)
 
 
-def removal_obstacle(voters: Collection[int], node: int, intact: Collection[int]) -> str:
+def removal_obstacle(
+    voters: Collection[int], node: int, intact: Collection[int], damaged: Collection[int] = ()
+) -> str:
     """Decide whether the replica on `node` may be removed or wiped. See docs/raft.md, "Removing a replica".
 
     It may if a majority of the other voters is intact, because those have the log and can elect a leader.
+    One of them must be undamaged, as the source for repairing the others.
 
     Args:
         intact: The replicas that respond and are known to have the committed entries.
+        damaged: The replicas that report damage. Raft cannot tell, because they may still acknowledge new entries.
 
     Returns:
         Why the replica must stay, or an empty string if it may go.
@@ -45,6 +49,10 @@ def removal_obstacle(voters: Collection[int], node: int, intact: Collection[int]
         return f"node {node} has the only replica"
     if node in voters and not has_majority(rest, intact):
         return f"without node {node}, no majority would be intact: {node_names(rest - set(intact))} must catch up"
+    if node in voters and (sources := rest.intersection(intact)).issubset(damaged):
+        return (
+            f"without node {node}, no undamaged replica would be left: {node_names(sources)} must be repaired"
+        )
     return ""
 
 
@@ -92,7 +100,9 @@ def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRec
     )
 
 
-def next_change(goal: Collection[int], members: Membership, intact: Collection[int]) -> Change | None:
+def next_change(
+    goal: Collection[int], members: Membership, intact: Collection[int], damaged: Collection[int] = ()
+) -> Change | None:
     """Return the leader's next membership change towards `goal`, or None if there is none or it has to wait."""
     wanted, voters = set(goal), members.voters
     for node in sorted(members.learners - wanted):
@@ -104,7 +114,7 @@ def next_change(goal: Collection[int], members: Membership, intact: Collection[i
     for node in sorted(wanted - voters):
         return Change(Step.ADD_LEARNER, node)
     for node in sorted(voters - wanted):
-        if not removal_obstacle(voters, node, intact):
+        if not removal_obstacle(voters, node, intact, damaged):
             return Change(Step.REMOVE, node)
     return None
 

@@ -166,6 +166,10 @@ class _Range:
 
     # Replica moves.
 
+    def _removal_obstacle(self, voters: Collection[int], node: int, intact: Collection[int]) -> str:
+        damaged = [one.id for one in self.cluster.nodes.values() if self.group in one.damaged_groups]
+        return moves.removal_obstacle(voters, node, intact, damaged)
+
     # fault point: reconciler.start-move
     def _start_move(self, wanted: Desired, report: LeaderStatus) -> Step:
         """All new replicas become voters before an old one is removed."""
@@ -185,7 +189,7 @@ class _Range:
             surplus = self._cannot_wait(surplus, needed)
         intact = list(filter(cluster.is_live, report.intact))
         for node in sorted(surplus, key=lambda node: (node in intact, node == report.leader, node)):
-            if not (text := moves.removal_obstacle(record.replicas, node, intact)):
+            if not (text := self._removal_obstacle(record.replicas, node, intact)):
                 return self._write(f"removing the replica on node {node}", moves.started(record, node))
         return self._blocked(wanted, text, needed)
 
@@ -214,7 +218,7 @@ class _Range:
             return self._write(text, moves.reversed_move(record))
         if not should_stay:
             return Step(
-                moves.removal_obstacle(report.voters, node, report.intact)
+                self._removal_obstacle(report.voters, node, report.intact)
                 or f"removing the replica on node {node}"
             )
         if node in report.learners and node not in report.responding:
@@ -226,7 +230,7 @@ class _Range:
         """Whether the Raft group works only with this voter, because another one has failed during the move."""
         working = list(filter(self.cluster.is_live, report.responding))
         return moves.has_majority(report.voters, working) and bool(
-            moves.removal_obstacle(report.voters, node, working)
+            self._removal_obstacle(report.voters, node, working)
         )
 
     def _finish(self, wanted: Desired) -> Step:

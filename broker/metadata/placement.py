@@ -61,6 +61,8 @@ class NodeView:
     is_disk_low: bool = False
     max_replicas: int = 1 << 62
     """Its `limits.replicas_per_node`."""
+    damaged_groups: frozenset[int] = frozenset()
+    """As in its `NodeHeartbeat`."""
 
     @property
     def takes_replicas(self) -> bool:

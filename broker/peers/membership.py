@@ -49,6 +49,8 @@ class NodeHeartbeat(PeerMessage, frozen=True, tag=1):
     """The sender's `limits.replicas_per_node`, which depends on its open-file limit."""
     disk_room: tuple[int, bool] | None = None
     """`DiskGuard.room`, for placement."""
+    damaged_groups: tuple[int, ...] = ()
+    """The Raft groups whose replica on the sender has failed, is damaged or is being rebuilt."""
 
 
 class NodeStopping(PeerMessage, frozen=True, tag=2):

@@ -126,7 +126,9 @@ class RangeMembership:
                 if moves.is_done(goal, raft.membership):
                     return
                 intact = raft.leadership.intact(committed) & self._view.members.live_nodes()
-                change = moves.next_change(goal, raft.membership, intact)
+                reported = self._view.members.directory.damaged_groups
+                damaged = [node for node in reported if hosted.number in reported[node]]
+                change = moves.next_change(goal, raft.membership, intact, damaged)
                 if change == Change(Step.REMOVE, self._node_id):
                     self._leaderships.transfer_leadership(
                         hosted.number, best_target(group, raft.membership.voters - intact)

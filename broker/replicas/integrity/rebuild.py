@@ -210,7 +210,9 @@ class RebuildDriver:
         states = (await self._collect({number: others}, is_rebuilding=False))[number]
         intact = {node for node, one in states.items() if one.last_entry and not one.is_damaged}
         # The rebuild then needs an answer from each of them, and not only from a majority.
-        return intact == others and not removal_obstacle(record.goal, self._rpc.node_id, intact)
+        return intact == others and not any(
+            removal_obstacle(voters, self._rpc.node_id, intact) for voters in (record.replicas, record.goal)
+        )
 
     # Sending ReplicaStatesRequest.
 

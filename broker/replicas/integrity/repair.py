@@ -133,7 +133,7 @@ class ReplicaRepair:
         backoff_ms = FIRST_BACKOFF_MS
         while True:
             while not self._may_rebuild(hosted):
-                if len(hosted.record.replicas) == 2 and await self._try_to_start_over(hosted):
+                if await self._try_to_start_over(hosted):
                     hosted.repair = None
                     return
                 await sleep(self._scheduler, CHECK_INTERVAL_MS)
@@ -145,9 +145,14 @@ class ReplicaRepair:
         hosted.repair = None
 
     async def _try_to_start_over(self, hosted: HostedReplica) -> bool:
-        if hosted.record.becomes or self._manager.disk_guard.is_full:
+        record = hosted.record
+        # Only a leader completes a move, a split or a merge, and two voters elect none without this replica.
+        may_have_two_voters = 2 in (len(record.replicas), len(record.goal), len(record.holders))
+        if not may_have_two_voters or self._manager.disk_guard.is_full:
             return False
-        if not await self._rebuilds.has_undamaged_peers(hosted.number, hosted.record):
+        if record.becomes and not hosted.has_failed:
+            return False  # The split or merge goes on, and its children are repaired instead.
+        if not await self._rebuilds.has_undamaged_peers(hosted.number, record):
             return False
         await self._take_offline(hosted)
         try:

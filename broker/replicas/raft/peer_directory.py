@@ -89,6 +89,8 @@ class PeerDirectory:
         """Nodes whose last heartbeat said that their disk is full."""
         self.disk_room: dict[int, tuple[int, bool]] = {}
         """The last `NodeHeartbeat.disk_room` of each node, including this one."""
+        self.damaged_groups: dict[int, frozenset[int]] = {}
+        """The last `NodeHeartbeat.damaged_groups` of each node, including this one."""
         self.awaiting_metadata: set[int] = set()
         """Nodes that are empty, or whose last heartbeat had `awaits_metadata`. New ranges avoid them."""
         self.deletion_lsn = 0
@@ -171,6 +173,7 @@ class PeerDirectory:
         self._heartbeats[node] = (broker, self._scheduler.monotonic_ms())
         self._leaders_digests[node] = heartbeat.leaders_digest
         self.max_replicas[node] = heartbeat.max_replicas
+        self.damaged_groups[node] = frozenset(heartbeat.damaged_groups)
         self._empty.pop(node, None)
         # The indexes of a fenced node belong to another history.
         if heartbeat.deletion_lsn > self.deletion_lsn and node in (self._members() or ()):

@@ -8,6 +8,7 @@ import pytest
 
 from broker.app.cluster_membership import LISTEN_MS
 from broker.metadata.data_directory import METADATA_DIRECTORY
+from broker.metadata.fatal import Fatal
 from broker.monitoring.problems import Kind
 from broker.peers.membership import CommitIndexRequest
 from broker.replicas.raft.damaged_files import DAMAGED
@@ -198,6 +199,20 @@ def test_a_stale_node_stops_if_repair_is_off() -> None:
         cluster.start(2)
 
 
+def test_a_node_without_its_metadata_log_does_not_start_if_repair_is_off() -> None:
+    """It would vote for a controller that lacks the entries which this node had acknowledged."""
+    cluster = SimRanges(1)
+    assert cluster.create_topic("t", 1).error_code is ErrorCode.none
+    cluster.cut_power(2)
+    disk = cluster.disks[2]
+    for name in disk.list(METADATA_DIRECTORY):
+        disk.remove(f"{METADATA_DIRECTORY}/{name}")
+    disk.flush_dir(METADATA_DIRECTORY)
+    for _ in range(2):  # The first attempt must leave no empty log behind.
+        with pytest.raises(Fatal, match="raft/metadata are missing"):
+            cluster.start(2)
+
+
 def test_a_data_directory_of_another_cluster_is_not_rebuilt() -> None:
     other, _ = cluster_with_records(seed=2)
     cluster, _ = cluster_with_records()
@@ -363,8 +378,8 @@ def flip(cluster: SimRanges, node: int, directory: str, suffix: str, position: i
     disk.overwrite(path, position, bytes([disk.content(path)[position] ^ 1]))
 
 
-def lose_replica(cluster: SimRanges, node: int, loss: str) -> None:
-    directory = cluster.members[node].replica_manager.replica_of(group_of(cluster)).directory
+def lose_replica(cluster: SimRanges, node: int, loss: str, group: int | None = None) -> None:
+    directory = cluster.members[node].replica_manager.replica_of(group or group_of(cluster)).directory
     if loss == "wiped":
         cluster.replace_disk(node)
         return

@@ -1,0 +1,93 @@
+"""Damage that meets a move or a split costs no undamaged copy, and stops no range for good."""
+
+from __future__ import annotations
+
+import pytest
+
+from broker.metadata import desired, moves
+from broker.metadata.next_step import Step
+from broker.metadata.placement import MoveReplicas
+from broker.replicas.raft.damaged_files import DAMAGED
+from broker.replicas.raft.peer_directory import HEARTBEAT_MS
+from storage.segment.format import HEADER_BLOCK_BYTES
+from tests.simulation.cleanup.test_rebuild import (
+    assert_nothing_is_lost,
+    cluster_with_records,
+    flip,
+    group_of,
+    lose_replica,
+    roles,
+)
+from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_reshapes import layout
+
+
+def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None) -> None:
+    """Set the desired layout. With `moving`, that node's move has begun already."""
+    member, group = cluster.controller(), group_of(cluster)
+    record = desired.placed(member.topics.ranges[group], MoveReplicas("", nodes, "repair", "test"))
+    if moving is not None:
+        record = moves.started(record, moving)
+    assert member.node.controller.reconciler.apply(Step("test", {group: record}))
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(role: int, has_begun: bool) -> None:
+    cluster, writer = cluster_with_records(factor=2, scrub_bytes_per_second=1 << 20)
+    group, damaged, undamaged = group_of(cluster), roles(cluster)[role], roles(cluster)[1 - role]
+    manager = cluster.members[damaged].replica_manager
+    layout(cluster, "seal", "t", partition=0)
+    cluster.advance(500)
+    manager.repairs_damage = False  # A full disk, or a former member that is down, delays a repair too.
+    flip(cluster, damaged, manager.replica_of(group).directory, ".seg", HEADER_BLOCK_BYTES + 100)
+    cluster.run_until(lambda: manager.hosted[group].damage)
+    cluster.advance(2 * HEARTBEAT_MS)
+
+    move_to(cluster, damaged, moving=undamaged if has_begun else None)
+    cluster.advance(2_000)
+    assert undamaged in cluster.controller().topics.ranges[group].replicas
+    assert "must be repaired" in str(cluster.controller().node.controller.range_changes())
+
+    manager.repairs_damage = True
+    cluster.run_until(lambda: cluster.controller().topics.ranges[group].replicas == (damaged,))
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize("stage", ["becomes", "retired"])
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_one_of_two_replicas_is_damaged_during_a_split(role: int, stage: str) -> None:
+    cluster, writer = cluster_with_records(factor=2, partitions=12)
+    member, group, node = cluster.controller(), group_of(cluster), roles(cluster)[role]
+    record = member.topics.ranges[group]
+    assert member.node.controller.reconciler.apply(Step("test", {group: record}, [(0, 0), (1, record.last)]))
+    cluster.run_until(lambda: getattr(member.topics.ranges[group], stage))
+    lose_replica(cluster, node, "damaged", group)
+    cluster.run_until(lambda: all(one.has_started for one in cluster.members.values()))
+    cluster.run_until(lambda: not any(one.topics.changing for one in cluster.members.values()), 20_000)
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize("factor", [1, 3])
+def test_one_of_two_voters_is_damaged_before_the_record_lists_two(factor: int) -> None:
+    cluster, writer = cluster_with_records(factor=factor)
+    group, leader = group_of(cluster), roles(cluster)[0]
+    raft, node = cluster.members[leader].host.groups[group].raft, (leader + 1) % 3
+    move_to(cluster, leader, node)
+    cluster.run_until(lambda: len(raft.membership.voters) == 2)
+    lose_replica(cluster, node, "damaged")
+    cluster.run_until(lambda: len(cluster.members[leader].topics.ranges[group].replicas) == 2, 20_000)
+    assert_nothing_is_lost(cluster, writer)
+
+
+def test_a_damaged_only_replica_is_not_wiped_in_favor_of_a_learner() -> None:
+    cluster, _ = cluster_with_records(factor=1)
+    group, (node,) = group_of(cluster), roles(cluster)
+    learner = (node + 1) % 3
+    cluster.lost = lambda source, number, message: number == group
+    move_to(cluster, node, learner)
+    cluster.run_until(lambda: group in cluster.members[learner].host.groups)
+    lose_replica(cluster, node, "damaged")
+    cluster.advance(4_000)
+    assert cluster.members[node].replica_manager.hosted[group].damage
+    assert not cluster.disks[node].exists(DAMAGED)
