@@ -148,7 +148,7 @@ class Transaction(Struct, eq=False):
     def must_wait(self) -> str | None:
         """Why only its votes can decide this transaction (T3), or None.
 
-        A coordinator has told nobody that its own undecided commit succeeded, so it may abort any other.
+        A coordinator has not reported that its own undecided commit succeeded, so it may abort any other.
         """
         if self.state is PREPARING and self.durable:
             return "it is durable, so its producer may have no other copy of the records"

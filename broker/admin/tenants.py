@@ -31,7 +31,7 @@ def fullness(usage: Usage) -> float:
 
 
 async def describe(client: Client, user: str | None = None) -> Report:
-    """Ask every node about all resources of one user, or with None about all that anybody holds."""
+    """Ask every node about all resources of one user, or with None about all that any user holds."""
     request = Describe(principal=None if user is None else _principal(user))
     nodes = await client.retrying(lambda: live_nodes(client))
     answers = await survey(
@@ -71,7 +71,7 @@ async def evict(client: Client, user: str, *, block: bool = True) -> dict[str, i
             await ask(address, block)
 
     if block:
-        # One node goes first, so that nobody is blocked whom the caller may not evict.
+        # One node goes first, so that no user is blocked whom the caller may not evict.
         await client.retrying(lambda: ask(None, False))
         await set_shares(client, user, {Resource.CONNECTIONS.value: 0})
     await client.retrying(ask_all)

@@ -47,7 +47,7 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     request_bytes: Positive = 100 * MIB
     """The size of one request. A larger one closes its connection."""
     buffered_bytes: Positive = 512 * MIB
-    """The memory for the requests and unsent responses of tenants, and for anybody's requests above 4 MiB. A connection
+    """The memory for the requests and unsent responses of tenants, and for all requests above 4 MiB. A connection
     that would exceed it is closed."""
     connection_queued_bytes: Positive = 16 * MIB
     """Received requests plus unsent responses, per connection. Above this, the socket is not read."""

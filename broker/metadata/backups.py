@@ -25,7 +25,7 @@ class BackupRecord(msgspec.Struct, frozen=True, kw_only=True):
     is_running: bool = False
     """A backup may need objects of tiered storage that no published backup lists, so none is deleted."""
     committed: BackupInfo | None = None
-    """The running backup, once it is complete. Whoever finds it here must publish it."""
+    """The running backup, once it is complete. The controller that finds it here must publish it."""
     last: BackupInfo | None = None
     """The newest published backup."""
     failure: str = ""

@@ -27,7 +27,7 @@ ALGORITHMS: Final = frozenset(
 )
 """Asymmetric algorithms only: `none` proves nothing, and HMAC would let a public key serve as the secret."""
 MIN_FETCH_INTERVAL_S: Final = 10
-"""Anybody can send a token with an unknown key id, which must not turn into a flood of requests to the provider."""
+"""Any client can send a token with an unknown key id, which must not turn into a flood of requests to the provider."""
 FETCH_TIMEOUT_S: Final = 5
 MAX_KEY_SET_BYTES: Final = 1 << 20
 

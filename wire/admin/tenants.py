@@ -16,7 +16,7 @@ class _Request(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, ta
 
 
 class Describe(_Request, frozen=True, kw_only=True, tag="describe"):
-    """Report every resource of one principal, or with None whatever anybody holds or was refused."""
+    """Report every resource of one principal, or with None whatever any principal holds or was refused."""
 
     principal: Principal | None = None
 

@@ -1,6 +1,6 @@
 """Waits until this node has applied all metadata that was committed when the wait began (Raft's ReadIndex).
 
-A node's topics can lag behind what a client has seen on another node. Whoever concludes from them that a topic does
+A node's topics can lag behind what a client has seen on another node. Code that concludes from them that a topic does
 not exist waits for this barrier first. So does a starting node: it cannot tell from its own log what was committed,
 and a Raft heartbeat carries the commit index only as far as the follower has acknowledged.
 """

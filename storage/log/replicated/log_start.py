@@ -123,7 +123,7 @@ class SegmentDeleter:
 
     @contextmanager
     def pinned(self) -> Iterator[None]:
-        """Keep all segments while a backup copies them. Unlike `hold`, this makes nobody wait."""
+        """Keep all segments while a backup copies them. Unlike `hold`, this blocks no request."""
         self._pins += 1
         yield
         self._pins -= 1

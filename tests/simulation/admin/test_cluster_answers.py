@@ -154,10 +154,10 @@ def test_a_recreated_topic_inherits_no_offsets_and_no_open_transaction(
 def test_a_new_transactional_id_may_start_from_producer_id_zero(brokers: Deployment) -> None:
     """kafka-go leaves both fields at Go's zero value."""
     brokers.coordinate_on_controller("txn")
-    assert init_producer(brokers, 5, 0).error_code is ErrorCode.producer_fenced
     answer = init_producer(brokers, 0, 0)
     assert (answer.error_code, answer.producer_epoch) == (ErrorCode.none, 0)
     assert answer.producer_id > 0
+    assert init_producer(brokers, answer.producer_id + 5, 0).error_code is ErrorCode.producer_fenced
 
 
 def test_a_plain_batch_is_refused_right_after_a_transactional_one(brokers: Deployment) -> None:

@@ -176,8 +176,9 @@ def test_returning_nodes_learn_of_their_removal_and_do_not_undo_the_recovery(oth
 
 
 def test_planted_acceptance_of_messages_from_lost_nodes_is_detected():
-    # The old leader's entries reach the recovered log, whose last term is higher.
-    with accepts_messages_from_lost_nodes(), pytest.raises(AssertionError, match=r"\d+/\d+ after 10\d\d/"):
+    # The old leader's entries reach the recovered log, whose last term is higher, or the cluster never settles.
+    symptoms = r"\d+/\d+ after 10\d\d/|never came true"
+    with accepts_messages_from_lost_nodes(), pytest.raises(AssertionError, match=symptoms):
         with_the_others_back("before it")
 
 
