@@ -22,7 +22,7 @@ from broker.peers.snapshots import (
 from broker.replicas.topics import ReplicatedTopic
 from broker.snapshots.calls import ControllerTerm, random_id, unavailable
 from broker.snapshots.pauses import Charge, ClusterPauses
-from raftish.tasks import completion, gather, next_iteration, sleep
+from raftish.tasks import Signal, completion, gather, next_iteration, sleep
 from txn.ledger import Charges, Resource
 from txn.store import StoreFailed
 from wire.admin.snapshots import GroupOffset, Response, TakeSnapshot, TopicSnapshot
@@ -151,11 +151,16 @@ class SnapshotTaker:
         self._term = term
         self._pauses = ClusterPauses(term)
         self._charges = charges
+        self._busy_tenants: set[str] = set()
+        self._turn_ended = Signal()
 
     async def for_client(self, request: TakeSnapshot, owner: str, charge: Charge) -> Response:
         """Answer SealogSnapshot. Raises KafkaError."""
         self._charges.ledger.check(Resource.SNAPSHOTS, owner, 1, ErrorCode.throttling_quota_exceeded)
-        attempt = partial(self._attempt, partial(self._named, request.topics), list(request.groups), charge)
+        groups = list(dict.fromkeys(request.groups))
+        attempt = partial(self._attempt, partial(self._named, request.topics), groups, charge)
+        if self._charges.ledger.is_tenant(owner):
+            attempt = partial(self._in_turn, owner, attempt)
         self._charges.add(Resource.SNAPSHOTS, owner, 1)
         try:
             snapshot = await with_retries(self._term, attempt, request.timeout_ms)
@@ -168,6 +173,20 @@ class SnapshotTaker:
         """Take a snapshot of everything, whose files stay pinned until the caller closes it. Raises KafkaError."""
         attempt = partial(self._attempt, partial(list, self._term.topics), None, None)
         return await with_retries(self._term, attempt, timeout_ms)
+
+    async def _in_turn(self, tenant: str, attempt: Callable[[], Awaitable[Snapshot]]) -> Snapshot:
+        """Run a tenant's attempts one by one. Those that share a pause do their work in the same iterations."""
+        while tenant in self._busy_tenants:
+            await self._turn_ended.wait()
+        self._busy_tenants.add(tenant)
+        try:
+            return await attempt()
+        finally:
+            self._term.scheduler.call_soon(self._end_turn, tenant)
+
+    def _end_turn(self, tenant: str) -> None:
+        self._busy_tenants.remove(tenant)
+        self._turn_ended.notify()
 
     async def _attempt(self, select: Select, groups: list[str] | None, charge: Charge) -> Snapshot:
         snapshot = Snapshot(self._term, select, groups)

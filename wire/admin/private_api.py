@@ -26,6 +26,11 @@ Request = (
     | tenants.Request
 )
 
+MAX_REQUEST_BYTES: Final = 8 << 20
+"""The decoder holds the interpreter lock, so a worker thread does not shield the event loop from a larger request."""
+INLINE_BYTES: Final = 16 << 10
+"""A larger request is treated like a Kafka request with many items. Counting its items would mean decoding it."""
+
 _MESSAGES: Final[dict[int, Any]] = {
     ApiKey.SEALOG_MULTI_PRODUCER: multi_producer,
     ApiKey.SEALOG_LAYOUT: layouts,
@@ -48,6 +53,8 @@ def decode_request(api_key: int, body: bytes | memoryview) -> Any:
     Raises:
         MalformedRequest: The body is not a valid request of this API. The message says why.
     """
+    if len(body) > MAX_REQUEST_BYTES:
+        raise MalformedRequest(f"the request has {len(body)} bytes, and the limit is {MAX_REQUEST_BYTES}")
     try:
         return _REQUESTS[api_key].decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

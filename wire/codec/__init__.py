@@ -20,7 +20,7 @@ from wire.admin import private_api
 from wire.apis import APIS, MAX_ITEMS, ApiKey
 from wire.codec import large_produce
 from wire.codec.building import build, build_request, timestamp_ms, to_ms
-from wire.codec.guard import Body, Guard, guard_for
+from wire.codec.guard import Body, Guard, TooManyItemsError, guard_for
 from wire.codec.produce_codec import EndTxnDecoder, ProduceDecoder
 from wire.codec.schema import Kind, UnknownMessage, message_class
 from wire.codec.writer import writer_for
@@ -87,6 +87,8 @@ def decode_request(api_key: int, version: int, body: Body, max_items: int = MAX_
         if (request := _end_txn_decoder(version).decode(body)) is not None:
             return request
     elif api_key in _PRIVATE_APIS:
+        if max_items < MAX_ITEMS and len(body) > private_api.INLINE_BYTES:
+            raise TooManyItemsError(f"{len(body)} bytes may hold more than {max_items} items")
         return private_api.decode_request(api_key, body)
     return _decode(_decoder(api_key, version, "request", max_items), body)
 

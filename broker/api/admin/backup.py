@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 
 from broker.backup.lost_ranges import LostRanges
@@ -14,13 +15,22 @@ from wire.errors import KafkaError
 
 
 def handle(node: Controller, call: Call, request: messages.Request) -> None:
-    async def answer() -> None:
+    async def answer(finished: Callable[[None], None]) -> None:
         try:
             call.answer_private(await _respond(node, request))
         except KafkaError as error:
             call.answer_private(error)
+        finally:
+            finished(None)
 
-    node.scheduler.spawn(answer())
+    def start(finished: Callable[[None], None]) -> None:
+        if node.scheduler.is_over:
+            finished(None)
+        else:
+            node.scheduler.spawn(answer(finished))
+
+    # The task outlives its connection, so a tenant could otherwise queue any number of reads of the store.
+    call.through_tunnel(start, lambda _: None)
 
 
 async def _respond(node: Controller, request: messages.Request) -> messages.Response:

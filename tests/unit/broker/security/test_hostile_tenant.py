@@ -5,24 +5,30 @@ The cases come from `Resource`, `Limits` and the API table, so a new limit or AP
 
 import cProfile
 import tracemalloc
-from functools import cache
+from functools import cache, partial
+from typing import get_args
 from unittest import mock
+from uuid import UUID
 
 import pytest
+from msgspec import inspect, msgpack
 
 from broker.api.table import API_TABLE
 from broker.config.broker_config import MIB, Limits
 from broker.groups.patterns import Pattern
 from broker.net.tenants import FORWARDED_REQUESTS
+from raftish.tasks import Future
 from tests.simulation.scale import test_fairness as fairness
+from tests.support.sim.admin import run_iterations
 from tests.support.sim.node import ConnectionClosed, batch
 from tests.unit.broker.security.tenancy import HOSTILE, SharedWorld
 from txn.ledger import WINDOWS_MS, Resource
 from wire import codec
-from wire.admin import tenants
+from wire.admin import multi_producer, private_api, tenants
+from wire.admin.backups import ListBackups
 from wire.apis import APIS, ApiKey
 from wire.codec.schema import message_class
-from wire.errors import ErrorCode
+from wire.errors import ErrorCode, MalformedRequest
 
 ATTACKS = {
     Resource.CONNECTIONS: (20, "open_connection"),
@@ -279,24 +285,102 @@ def test_a_flood_over_many_connections_gets_one_budget(key, monkeypatch):
     monkeypatch.setattr(fairness, "ITEMS", 100)
     path = max(fairness.array_paths(request), key=len, default=())
     frame = fairness.frame(key, version, **fairness.filled(request, path, 1, topic_id))
-    first, *clients = (world.connect("mallory") for _ in range(60))
-    for client in (first, *clients):
-        client.write = lambda buffers: None
+    first = world.connect("mallory")
+    first.write = lambda buffers: None
     first.session.received(frame)  # loads the schemas
     world.scheduler.advance(10)
+    check_flood(world, frame * (2 if path else 20), iterations=2)
+
+
+def check_flood(world, frames, iterations):
+    """Send the frames on many connections. No iteration may be long, and others must be served meanwhile."""
+    clients = [world.connect("mallory") for _ in range(59)]
 
     def flood():
         for client in clients:
-            client.session.received(frame * (2 if path else 20))
+            client.write = lambda buffers: None
+            client.session.received(frames)
 
-    largest = max(map(calls_of, (flood, world.scheduler.run_iteration, world.scheduler.run_iteration)))
-    assert largest <= 2 * fairness.MAX_CALLS
+    for step in (flood, *[partial(run_iterations, world, 1)] * iterations):
+        assert calls_of(step) <= 2 * fairness.MAX_CALLS
     for user in ("alice", "admin"):
         before = world.scheduler.turns
         assert world.connect(user).call(ApiKey.DESCRIBE_CLUSTER).brokers
         assert world.scheduler.turns - before <= 3
     world.evict("mallory")
     assert world.usage("mallory", Resource.BUFFERED_BYTES).held == 0
+
+
+def own_requests():
+    """Yield the API key and the class of every request of sealog's own APIs."""
+    for key in (one for one in API_TABLE if APIS[one].is_private):
+        kinds = private_api._MESSAGES[key].Request
+        for kind in get_args(kinds) or (kinds,):
+            yield pytest.param(key, kind, id=f"{APIS[key].name}-{kind.__name__}")
+
+
+def largest(kind, name=""):
+    """Return a value of a `msgspec.inspect` type, whose arrays repeat the widest topic or the largest group."""
+    match kind:
+        case inspect.StructType():
+            fields = [
+                one for one in kind.fields if one.required or isinstance(one.type, inspect.VarTupleType)
+            ]
+            return kind.cls(**{one.name: largest(one.type, one.name) for one in fields})
+        case inspect.VarTupleType():
+            return (largest(kind.item_type, name),) * min(kind.max_length, 100)
+        case inspect.StrType():
+            names = {"topic": fairness.TOPIC, "group": fairness.GROUP, "principal": "User:alice"}
+            return names.get(name.removesuffix("s"), fairness.TRANSACTION)
+        case inspect.IntType():
+            return 1
+        case inspect.UUIDType():
+            return UUID(int=1)
+    raise NotImplementedError(kind)
+
+
+@pytest.mark.parametrize(("key", "kind"), list(own_requests()))
+def test_a_flood_of_sealogs_own_requests_gets_one_budget(key, kind):
+    world = flooded_world.__wrapped__()
+    world.grant("mallory", "describe cluster")
+    assert world.create_topic("mallory", fairness.TOPIC, 300)
+    offsets = [{"name": fairness.TOPIC, "partitions": [{"partition_index": one} for one in range(300)]}]
+    world.connect("mallory").ask(ApiKey.OFFSET_COMMIT, 8, group_id=fairness.GROUP, topics=offsets)
+    request = largest(inspect.type_info(kind))
+    world.connect("mallory").ask_private(key, request)
+    # The controller goes on with these requests in tasks and timers, so more iterations are measured.
+    check_flood(world, private_api.encode_request(key, 1, "flood", request), iterations=60)
+
+
+def test_a_large_request_of_sealogs_own_is_charged_for_its_decoded_size():
+    world = SharedWorld()
+    members = (multi_producer.Member("mallory", 1, 0),) * 20_000
+    request = multi_producer.Commit(sink="mallory", members=members)
+    world.connect("mallory").send_private(ApiKey.SEALOG_MULTI_PRODUCER, request)
+    assert world.node.access.ledger.held(Resource.BUFFERED_BYTES, "User:mallory") > 100 * len(members)
+
+
+def test_a_padded_request_of_sealogs_own_is_refused_before_it_is_decoded():
+    """The decoder would skip the surplus items of a member one by one, and hold the interpreter lock meanwhile."""
+    member = ["mallory#1", 1, 0, *[[None] * 1_024] * 9_000]
+    request = {"sink": "mallory", "members": [member], "op": "commit"}
+    with pytest.raises(MalformedRequest, match="bytes"):
+        codec.decode_request(ApiKey.SEALOG_MULTI_PRODUCER, 0, msgpack.encode(request))
+
+
+def test_a_tenant_cannot_queue_up_listings_of_the_backup_store():
+    world, listed = SharedWorld(), Future()
+    world.grant("mallory", "describe cluster")
+    with mock.patch.object(world.node.controller.backups, "all", mock.Mock(return_value=listed)) as listing:
+        for user in ["mallory"] * 50 + ["admin"]:
+            client = world.connect(user)
+            client.send_private(ApiKey.SEALOG_BACKUP, ListBackups())
+            world.scheduler.advance(1)
+            client.session.lost()
+        listed.set_result([])
+        world.scheduler.advance(1)
+        assert listing.call_count == FORWARDED_REQUESTS + 1
+        assert not world.connect("mallory").ask_private(ApiKey.SEALOG_BACKUP, ListBackups()).error
 
 
 def test_a_tenant_has_one_job_in_the_worker_threads_and_pays_for_its_time():
