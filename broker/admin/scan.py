@@ -68,6 +68,8 @@ class Scan(Struct, frozen=True, kw_only=True):
     end: int
     limit: int
     filter: Filter = EVERYTHING
+    max_headers: int | None = None
+    """Return only this many headers of a record. The filter sees all of them."""
     decoder_failure: str | None = None
     """Report this error in place of decoding with a schema."""
 
@@ -143,7 +145,7 @@ class LocalScanner:
             timestamp_ms=record.timestamp,
             key=record.key,
             value=record.value,
-            headers=list(record.headers),
+            headers=list(record.headers[: request.max_headers]),
             producer_id=header.producer_id,
             outcome="undecided" if header.is_transactional else "plain",
             decoded_key=key,

@@ -14,8 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
 from broker.admin import groups, overview, records, security, seek, tenants, topics, transactions
-from broker.admin.scan import Filter
-from broker.admin.scan_process import ScanProcess
+from broker.admin.scan import Filter, Scanner
 from broker.http.payloads import FULL_BYTES, PREVIEW_BYTES, shown
 from broker.security.audit import REDACTED
 from wire.admin import layouts
@@ -27,7 +26,7 @@ from wire.records.encoding import Record
 T = TypeVar("T")
 Operation = Callable[[Client, web.Request], Awaitable[object]]
 
-SCANNER: Final = web.AppKey("scanner", ScanProcess)
+SCANNER: Final[web.RequestKey[Scanner]] = web.RequestKey("scanner")
 NEWEST_RECORDS: Final = 50
 
 Index = Annotated[int, Meta(ge=0, lt=1 << 31)]
@@ -160,7 +159,7 @@ def _on_topic(kind: type[T], operation: Callable[[Client, str, T], Awaitable[obj
 
 
 def _reader(client: Client, request: web.Request) -> records.TopicReader:
-    return records.TopicReader(client, request.app[SCANNER], _topic(request))
+    return records.TopicReader(client, request[SCANNER], _topic(request))
 
 
 async def _messages(client: Client, request: web.Request) -> object:
@@ -199,7 +198,7 @@ async def _plan_seek(client: Client, request: web.Request) -> object:
 async def _plan_skip(client: Client, request: web.Request) -> object:
     query = _query(request, _Skip)
     at = TopicPartition(query.topic, query.partition)
-    plan = await seek.plan_skip(client, request.app[SCANNER], query.name, at, query.offset)
+    plan = await seek.plan_skip(client, request[SCANNER], query.name, at, query.offset)
     return asdict(plan) | {"record": shown(plan.record)}
 
 

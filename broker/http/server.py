@@ -16,11 +16,11 @@ from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
-from broker.admin.scan_process import ScanProcess
 from broker.http import api, browser_guard
 from broker.http.authentication import HttpAuthenticator
 from broker.http.context import HttpContext
 from broker.http.metrics import Exporter
+from broker.http.scanners import Scanners
 from broker.http.transport import THIS_NODE, BrokerTransport
 from broker.security.audit import AuditBudgetExceeded, loggable
 from broker.security.caller import Caller
@@ -38,6 +38,8 @@ _server_log = logging.getLogger("sealog.http")
 MAX_CONNECTIONS: Final = 128
 """The broker needs its file descriptors for Kafka clients and segments."""
 TLS_HANDSHAKE_S: Final = 5.0
+SEND_TIMEOUT_S: Final = 60.0
+SEND_PIECE_BYTES: Final = 128 << 10
 MAX_BODY_BYTES: Final = 256 << 10
 """Enough to move a consumer group in about 2,000 partitions."""
 MAX_SCRAPES: Final = 16
@@ -74,6 +76,31 @@ def _json(body: object, status: int = 200) -> web.Response:
 
 def _error(status: int, name: str, message: str) -> web.Response:
     return _json({"error": name, "message": message}, status)
+
+
+async def _send(request: web.Request, response: web.Response) -> web.StreamResponse:
+    """Send a response as fast as the client reads it. A TLS transport would buffer all of it without waiting."""
+    assert isinstance(response.body, bytes)
+    stream = web.StreamResponse(
+        status=response.status, headers={**response.headers, **browser_guard.RESPONSE_HEADERS}
+    )
+    stream.content_length = len(response.body)
+    body = b"" if request.method == "HEAD" else response.body
+    try:
+        async with asyncio.timeout(SEND_TIMEOUT_S):
+            await stream.prepare(request)
+            for start in range(0, len(body), SEND_PIECE_BYTES):
+                await stream.write(body[start : start + SEND_PIECE_BYTES])
+    except (TimeoutError, ConnectionError):
+        _abort(request.protocol)
+    return stream
+
+
+def _abort(connection: web.RequestHandler) -> None:
+    """Close a connection now. `force_close` alone keeps the socket until the client has read what is buffered."""
+    if connection.transport is not None:
+        connection.transport.abort()
+    connection.force_close()
 
 
 def _is_server_fault(record: logging.LogRecord) -> bool:
@@ -121,7 +148,9 @@ class AdminApplication:
             one.name: one.read_bytes() for one in (resources.files("broker.http") / "static").iterdir()
         }
         self.app = web.Application(middlewares=[self._guard], client_max_size=MAX_BODY_BYTES)
-        self.app[api.SCANNER] = ScanProcess(config.schema_registry.settings())
+        self._scanners = Scanners(config.schema_registry.settings(), self._access.ledger.is_tenant)
+        self.serving: set[web.RequestHandler] = set()
+        """The connections whose request is charged to its caller."""
         router = self.app.router
         router.add_get("/health/live", self._live)
         router.add_get("/health/ready", self._ready)
@@ -138,7 +167,7 @@ class AdminApplication:
     def close(self) -> None:
         """Stop background work."""
         self._exporter.close()
-        self.app[api.SCANNER].close()
+        self._scanners.close()
 
     @web.middleware
     async def _guard(self, request: web.Request, handler: Handler) -> web.StreamResponse:
@@ -176,7 +205,8 @@ class AdminApplication:
         ledger: Ledger,
         handler: Callable[[Client, web.Request], Awaitable[web.Response]],
         request: web.Request,
-    ) -> web.Response:
+    ) -> web.StreamResponse:
+        """Run the handler and send its response, both within the caller's share of requests."""
         await request.read()  # First, so that a client that sends its body slowly holds no slot.
         caller, accounts = request[_CALLER], self._access.ledger
         if accounts.is_tenant(caller.owner) and not accounts.share(Resource.CONNECTIONS, caller.owner):
@@ -184,11 +214,13 @@ class AdminApplication:
         if reason := ledger.refusal(Resource.ADMIN_REQUESTS, caller.owner):
             raise web.HTTPTooManyRequests(text=f"{reason}; try again")
         ledger.charge(Resource.ADMIN_REQUESTS, caller.owner, 1)
+        self.serving.add(request.protocol)
         try:
             transport = BrokerTransport(self._context, request[_CALLER])
             client = Client(transport, [THIS_NODE], client_id="sealog-console", retry_s=RETRY_S)
-            return await handler(client, request)
+            return await _send(request, await handler(client, request))
         finally:
+            self.serving.discard(request.protocol)
             ledger.charge(Resource.ADMIN_REQUESTS, caller.owner, -1)
 
     async def _live(self, _: web.Request) -> web.Response:
@@ -212,6 +244,7 @@ class AdminApplication:
     async def _api(
         self, path: str, operation: api.Operation, client: Client, request: web.Request
     ) -> web.Response:
+        request[api.SCANNER] = self._scanners.of(request[_CALLER].owner)
         if request.method == "GET":
             return _json(await operation(client, request))
         # A node does not audit the requests that it gets from its peers, so the change is recorded here.
@@ -247,9 +280,10 @@ async def serve(listening: socket.socket, context: HttpContext) -> Callable[[], 
 
     def accept() -> asyncio.Protocol:
         connections = [one for one in http.connections if one.connected]
-        for oldest in connections[: max(len(connections) + 1 - MAX_CONNECTIONS, 0)]:
+        idle = [one for one in connections if one not in application.serving]
+        for oldest in idle[: max(len(connections) + 1 - MAX_CONNECTIONS, 0)]:
             # Closing the oldest, instead of refusing the newest, keeps idle sockets from locking out health checks.
-            oldest.force_close()
+            _abort(oldest)
         return http()
 
     tls = context.security.tls

@@ -223,8 +223,15 @@ def test_a_topic_is_created_changed_and_deleted(site: Site, page: Page) -> None:
 
 
 def test_a_tenant_is_evicted_and_readmitted(site: Site, page: Page) -> None:
-    site.api("tenants/evict", {"name": "ann"})
+    # This broker has no logins, so ann holds nothing and has to be put on the list.
+    usage = site.api("tenants?name=ann")
+    usage["usage"] = [one for one in usage["usage"] if one["resource"] == "connections"]
+    page.route("**/api/v1/tenants*", lambda route: route.fulfill(json=usage))
     page.goto(f"{site.url}/#/security/tenants?filter=user:ann")
+    submit(page, "Change share", {"share": "7"})
+    assert site.api("quotas") == [{"entity": {"user": "ann"}, "limits": {"connections": 7}}]
+    submit(page, "Evict")
+    page.unroute("**/api/v1/tenants*")
     expect(page.get_by_text("Evicted", exact=True).first).to_be_visible()
     submit(page, "Readmit")
     assert site.api("quotas") == []

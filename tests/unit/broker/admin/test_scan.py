@@ -1,5 +1,6 @@
 """Filters, decoding with each record's own schema, and the containment of records that attack the decoder."""
 
+import asyncio
 import json
 import sys
 from contextlib import aclosing
@@ -9,6 +10,8 @@ import pytest
 from broker.admin import scan_process
 from broker.admin.scan import Filter, LocalScanner, Scan
 from broker.config.broker_config import SchemaRegistryConfig
+from broker.http.payloads import MAX_HEADERS
+from broker.http.scanners import Scanners
 from tests.support.schema_registry import avro_record, framed, record_schema, register, stub_registry
 from wire.records.encoding import Record, build_batch, write_varint
 
@@ -113,3 +116,29 @@ async def test_a_record_that_attacks_the_decoder_is_shown_undecoded(registry, at
             await scanner.scan(request([Record(None, avro(registry, {"type": "int"}, 7))]))
         ).messages
         assert message.decoded_value.json == "7"
+
+
+async def test_tenants_take_turns_and_a_super_user_waits_for_none_of_them(monkeypatch):
+    scanners, started, may_finish = Scanners(None, lambda owner: owner != "admin"), [], asyncio.Event()
+
+    async def exchange(_, scan):
+        started.append(scan.filter.key)
+        if scan.filter.key == "admin":
+            may_finish.set()
+        await may_finish.wait()
+
+    monkeypatch.setattr(scan_process.ScanProcess, "_exchange", exchange)
+    owners = ["mallory", "mallory", "mallory", "alice", "admin"]
+    async with asyncio.timeout(60):
+        await asyncio.gather(
+            *(scanners.of(one).scan(request([Record(None, b"")], key=one)) for one in owners)
+        )
+    assert started == ["mallory", "admin", "alice", "mallory", "mallory"]
+
+
+async def test_all_headers_are_searched_but_few_reach_the_node(monkeypatch):
+    monkeypatch.setattr(scan_process.ScanProcess, "_exchange", LocalScanner().scan)
+    record = Record(None, b"", [("", None)] * 1_000 + [("last", None)])
+    scanner = Scanners(None, lambda _: True).of("mallory")
+    (message,) = (await scanner.scan(request([record], header="last"))).messages
+    assert len(message.headers) == MAX_HEADERS
