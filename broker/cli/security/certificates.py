@@ -54,6 +54,7 @@ def node(directory: Path, node_id: int, address: str, as_json: bool) -> None:
         raise click.ClickException(f"cannot read the other nodes' settings: {error}") from error
     files = node_files(new, peers, secret, "".join(texts[0].partition("\n[")[1:]), authority)
     write_files(directory, files)
+    _warn_about_copy(others[0].parent.name, texts[0], files[f"{new.directory}/sealog.toml"])
     report(
         as_json,
         {"files": list(files)},
@@ -102,6 +103,15 @@ def renew(directory: Path, certificate: Path, days: int, as_json: bool) -> None:
     except (OSError, ValueError) as error:
         raise click.ClickException(f"{certificate}: {error}") from error
     report(as_json, {"renewed": str(certificate)}, f"{certificate} is now valid for {days} days.")
+
+
+def _warn_about_copy(source: str, original: str, copy: str) -> None:
+    """Name the settings of a new node that only the operator can complete."""
+    settings = tomllib.loads(copy)
+    for name in settings.get("listeners", ()):
+        click.echo(f"Warning: [listeners.{name}] has the addresses of {source}. Edit them first.", err=True)
+    if missing := sorted(tomllib.loads(original).keys() - settings.keys()):
+        click.echo(f"Warning: these settings were not copied from {source}: {', '.join(missing)}", err=True)
 
 
 def _authority(directory: Path) -> CertificateAuthority:

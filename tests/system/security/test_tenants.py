@@ -108,6 +108,16 @@ def test_each_node_and_client_gets_its_own_key(tmp_path):
     assert "another authority" in sealog("cert", "renew", tmp_path / "other", certificate, fails=True)
 
 
+def test_a_new_node_is_told_which_copied_settings_to_edit(tmp_path):
+    sealog("init", "--secure", tmp_path, "--node", "one")
+    assert "Warning" not in sealog("cert", "node", tmp_path, 2, "two")
+    path = tmp_path / "node-1" / "sealog.toml"
+    path.write_text(f'rack = "a"\n{path.read_text()}[listeners.services]\nlisten = "one:9093"\n')
+    output = sealog("cert", "node", tmp_path, 3, "three")
+    assert "[listeners.services] has the addresses of node-1" in output
+    assert "not copied from node-1: rack" in output
+
+
 @pytest.mark.parametrize("nodes", [["a", "a"], ["a", "a:9192"], ["0.0.0.0"], ["a,b"], ["a:x"], ["a/0"], [""]])
 def test_addresses_that_cannot_form_a_cluster_are_refused(tmp_path, nodes):
     sealog("init", "--secure", tmp_path, *(f"--node={one}" for one in nodes), fails=True)
