@@ -47,6 +47,10 @@ def test_dashboard_and_alerts_follow_a_cluster_through_faults(tmp_path: Path) ->
         until(
             lambda: {"TransactionStuck", "ConsumerGroupLagging"} <= server.firing(), "the client-side alerts"
         )
+        # The coordinator queries its deadline index only when a deadline has passed.
+        expiring = site.producer("expiring", timeout_ms=5_000)
+        expiring.begin_transaction()
+        site.write(expiring, topic, [b"x"])
         until(lambda: not empty_dashboard_queries(server), "data for every dashboard query")
         assert "transaction_stuck" in problems(site)
         assert site.cli("txn", "abort", "stuck", "--yes").exit_code == 0
