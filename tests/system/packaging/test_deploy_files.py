@@ -69,7 +69,12 @@ def test_the_build_context_has_every_package() -> None:
     project = tomllib.loads((CHECKOUT / "pyproject.toml").read_text())
     packages = {one.rstrip("*") for one in project["tool"]["setuptools"]["packages"]["find"]["include"]}
     included = set(re.findall(r"^!(.+)$", (CHECKOUT / ".dockerignore").read_text(), re.MULTILINE))
-    assert included == packages | {"pyproject.toml", "constraints.txt", "setup.py", project["project"]["readme"]}
+    assert included == packages | {
+        "pyproject.toml",
+        "constraints.txt",
+        "setup.py",
+        project["project"]["readme"],
+    }
 
 
 def test_the_compose_services_form_a_cluster_for_clients_inside_and_outside(tmp_path: Path) -> None:

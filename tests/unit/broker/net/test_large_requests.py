@@ -135,16 +135,16 @@ def parts(records: list[Any]) -> list[dict[str, Any]]:
     return [{"index": index, "records": one} for index, one in enumerate(records)]
 
 
-def produce(version: int, records: list[Any], transactional_id: str | None = None) -> bytes:
-    """Encode a Produce frame for one topic, with one partition per item of `records`."""
+def produce(version: int, records: list[Any], topics: tuple[str, ...] = ("t",)) -> bytes:
+    """Encode a Produce frame in which each topic has one partition per item of `records`."""
     entity = codec.build_request(
         ApiKey.PRODUCE,
         version,
         None,
-        transactional_id=transactional_id,
+        transactional_id=None,
         acks=-1,
         timeout=1000,
-        topic_data=[{"name": "t", "partition_data": parts(records)}],
+        topic_data=[{"name": name, "partition_data": parts(records)} for name in topics],
     )
     return codec.encode_request(ApiKey.PRODUCE, version, 7, "c", entity)
 
@@ -162,7 +162,7 @@ def test_large_produce_is_decoded_without_copying_records(version: int) -> None:
 
 
 def test_produce_with_large_non_record_fields_or_truncated_body_is_malformed() -> None:
-    frame = produce(9, [b"x"], transactional_id="t" * (LARGE_FRAME_BYTES + 1))
+    frame = produce(9, [b"x"], topics=("t" * 32_000,) * (LARGE_FRAME_BYTES // 32_000 + 1))
     (request,) = Connection(max_frame_bytes=64 << 20).receive(frame)
     with pytest.raises(MalformedRequest, match="beside its records"):
         codec.decode_request(ApiKey.PRODUCE, 9, request.body)

@@ -287,7 +287,7 @@ class TestEpochs:
         client = world.client()
         answers = {epoch: self.ask(client, epoch, version=version)[1:] for epoch in range(6)}
         assert answers == {
-            0: (0, 0),  # older than all known epochs: as in Kafka, the start of the first one
+            0: (0, 5),  # no term: a client that knows no epoch keeps its position
             1: (1, 3),
             2: (1, 3),  # has no records, so the previous epoch is returned
             3: (3, 5),

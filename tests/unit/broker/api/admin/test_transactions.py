@@ -296,7 +296,7 @@ class TestAborts:
         assert producer.end() is ErrorCode.none, "the refused requests did not affect the transaction"
         assert read_all(world.client(), "t", 0)[0] == [b"x", b"y"]
 
-    def test_admin_abort_during_a_commit(self) -> None:
+    def test_admin_abort_wins_against_an_undecided_commit(self) -> None:
         world = world_with_topic()
         producer = open_transaction(world)
         # Once the write is flushed, the abort does not wait for it, and reaches the coordinator before the decision.
@@ -305,9 +305,11 @@ class TestAborts:
         number = producer.end_request(True)
         admin = world.client()
         (code,) = write_markers(admin, *identity)
-        assert code is ErrorCode.invalid_txn_state, "too late: it has committed"
-        assert producer.take_end(producer.client.answers[number]) is ErrorCode.none
-        assert read_all(world.client(), "t", 0)[0] == [b"x"]
+        assert code is ErrorCode.none
+        assert producer.take_end(producer.client.answers[number]) is ErrorCode.producer_fenced
+        assert read_all(world.client(), "t", 0)[0] == []
+        world.kill()
+        assert read_all(world.client(), "t", 0)[0] == []
 
     def test_admin_fences_a_producer(self) -> None:
         """The Java admin client implements fenceProducers and forceTerminateTransaction with InitProducerId."""
