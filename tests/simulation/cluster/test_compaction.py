@@ -104,7 +104,7 @@ def test_topic_with_delete_policy_is_not_compacted():
     cluster, writer = world(2, cleanup_policy="delete")
     write(writer, 60)
     cluster.advance(3000)
-    assert cluster.jobs == {True: 0, False: 0}
+    assert cluster.jobs.total() == 0
     assert len(shown(next(partitions_at(cluster, 0))[1])) == len(writer.acked)
 
 
