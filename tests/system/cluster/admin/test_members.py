@@ -127,7 +127,7 @@ def test_two_nodes_are_added_and_two_removed_under_load(tmp_path):
             )
         assert members(brokers, 3) == ({stays, 3, 4}, set())
         brokers.launch(gone[0])
-        assert brokers.ended(gone[0]) == 1
+        assert brokers.ended(gone[0]) == 0
         brokers.kill(stays)
         load.wait_for_progress(brokers)
         load.stop()
