@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from storage.tiered import backups
 from storage.tiered import manifest as layout
 from storage.tiered.manifest import Entry, Extent, Manifest, Page, PartitionState
-from storage.tiered.reader import RemoteLog, latest_commit
+from storage.tiered.reader import RemoteLog, is_deleted, latest_commit
 from storage.tiered.store import ObjectStore, StoreError
 from storage.tiered.upload import put_verified
 
@@ -157,14 +157,15 @@ def sweep(log: RemoteLog, name: str) -> bool:
     needed = {layout.commit_key(directory, name), layout.manifest_key(directory, name)}
     for entry in log.walk(lambda _: True):
         needed.update((layout.entry_key(directory, entry), layout.data_key(directory, entry.name)))
-    return _delete_unless_backed_up(store, set(candidates) - needed, manifest.cluster_id, manifest.topic_id)
-
-
-def _delete_unless_backed_up(store: ObjectStore, keys: set[str], cluster_id: str, topic_id: UUID) -> bool:
-    has_segments = any("/segments/" in key for key in keys)
-    kept = keys & backups.needed_of_topic(store, cluster_id, topic_id) if has_segments else set()
-    store.delete(sorted(keys - kept))  # commits sort before their manifests
+    unused = set(candidates) - needed
+    kept = _backed_up(store, unused, manifest.cluster_id, manifest.topic_id)
+    store.delete(sorted(unused - kept))  # commits sort before their manifests
     return not kept
+
+
+def _backed_up(store: ObjectStore, keys: set[str], cluster_id: str, topic_id: UUID) -> set[str]:
+    has_segments = any("/segments/" in key for key in keys)
+    return keys & backups.needed_of_topic(store, cluster_id, topic_id) if has_segments else set()
 
 
 # fault point: tiering.is-decided
@@ -196,10 +197,26 @@ def mark_deleted(store: ObjectStore, directory: str, name: str) -> bool:
 
 
 def purge(store: ObjectStore, directory: str, name: str, cluster_id: str, topic_id: UUID) -> bool:
-    """Delete the objects of a topic that `mark_deleted` has marked. Returns False if a backup keeps some of them."""
+    """Delete the objects of a topic that `mark_deleted` has marked.
+
+    Returns:
+        False if a backup needs any of them. Nothing is deleted then, because the next attempt would delete again what
+        an operator has put back from the bucket's versioning.
+    """
     if not _is_own(store, directory, name):
         return True
-    return _delete_unless_backed_up(store, set(store.keys(directory)), cluster_id, topic_id)
+    keys = set(store.keys(directory))
+    if _backed_up(store, keys, cluster_id, topic_id):
+        return False
+    store.delete(sorted(keys))
+    return True
+
+
+def discard_if_purged(store: ObjectStore, directory: str, name: str) -> None:
+    """Delete a segment or a manifest that was just written, and raise StoreError, if it came too late for `purge`."""
+    if is_deleted(store, directory) and latest_commit(store, directory) is None:
+        store.delete([key for key in store.keys(directory) if f"/{name}" in key])
+        raise StoreError(f"{directory} belongs to a deleted topic")
 
 
 def _is_own(store: ObjectStore, directory: str, name: str) -> bool:

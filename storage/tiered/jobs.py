@@ -126,7 +126,9 @@ class Staged(NamedTuple):
 
 def upload(plan: Upload, bucket: Bucket) -> Entry:
     commits.check_owner(bucket.store, plan.directory, plan.version)
-    return upload_segment(bucket.store, bucket.disk, plan)
+    entry = upload_segment(bucket.store, bucket.disk, plan)
+    commits.discard_if_purged(bucket.store, plan.directory, entry.name)
+    return entry
 
 
 def stage_update(update: Update, bucket: Bucket) -> Staged | None:
@@ -160,8 +162,10 @@ def stage_update(update: Update, bucket: Bucket) -> Staged | None:
         return None
     manifest = replace(manifest, written_ms=update.now_ms)
     commits.check_unwritten(bucket.store, manifest.directory, update.version)
+    name = commits.stage(bucket.store, manifest, update.nonce)
+    commits.discard_if_purged(bucket.store, manifest.directory, name)
     return Staged(
-        commits.stage(bucket.store, manifest, update.nonce),
+        name,
         tuple(state.start for state in manifest.partitions),
         tuple(state.end for state in manifest.partitions),
         tuple(live_bytes(log)),
@@ -260,7 +264,11 @@ def check_readable(directory: str, name: str, bucket: Bucket) -> None:
 
 
 def publish(directory: str, name: str, bucket: Bucket) -> None:
-    commits.publish(bucket.store, directory, name)
+    store = bucket.store
+    commits.publish(store, directory, name)
+    # A commit that comes too late for the purge of its topic would name a manifest that is gone.
+    if is_deleted(store, directory) and layout.manifest_key(directory, name) not in store.keys(directory):
+        store.delete([layout.commit_key(directory, name)])
 
 
 def sweep(directory: str, name: str, bucket: Bucket) -> bool:

@@ -10,6 +10,8 @@ import pytest
 from broker.config import topic_settings
 from broker.config.broker_config import BrokerConfig
 from storage.tiered.jobs import Bucket
+from storage.tiered.manifest import deleted_key
+from storage.tiered.reader import is_deleted
 from storage.tiered.store import StoreError
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.tiered.world import EARLIEST, EARLIEST_LOCAL, LATEST_TIERED, TIERED, TieredWorld
@@ -339,3 +341,26 @@ def test_a_segment_that_is_deleted_during_its_cleanup_job_is_no_failure(
         world.offload()
     world.advance(5_000)
     assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
+@pytest.mark.parametrize("folder", ["segments", "manifests", "commits"])
+def test_a_write_that_arrives_after_the_purge_of_its_topic_is_deleted(
+    world: TieredWorld, folder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket, put = world.bucket, world.bucket.put
+    world.create_tiered(partitions=1)
+    world.append(0)
+    world.offload()
+    (record,) = world.node(0).tiering.catalog.records.values()
+
+    def put_after_purge(key: str, chunks: Iterable[bytes]) -> None:
+        if f"/{folder}/" in key and not is_deleted(bucket, record.directory):
+            bucket.objects = {deleted_key(record.directory): b""}
+        put(key, chunks)
+
+    world.advance(1_000)
+    monkeypatch.setattr(bucket, "put", put_after_purge)
+    world.append(0)
+    world.seal()
+    world.until(lambda: is_deleted(bucket, record.directory))
+    assert list(bucket.keys(record.directory)) == []
