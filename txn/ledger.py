@@ -21,7 +21,7 @@ from typing import Final
 from wire.errors import ErrorCode, KafkaError
 
 CLUSTER: Final = "(cluster)"
-"""The exempt owner of what the cluster creates itself, such as restored topics and offsets."""
+"""The exempt owner of what the cluster creates itself, such as a topic that is restored under another name."""
 UNLIMITED: Final = 1 << 62
 MAX_TRACKED_REFUSALS: Final = 10_000
 _MIN_PURGE_SIZE: Final = 1_000

@@ -21,8 +21,6 @@ from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.log.replicated.log_start import droppable
 from txn import keys
-from txn.ledger import CLUSTER
-from txn.store import Put
 from wire.errors import ErrorCode, KafkaError
 
 
@@ -94,7 +92,7 @@ class BackupAgent:
         by_group: defaultdict[str, dict[PartitionId, Offset]] = defaultdict(dict)
         for one in request.offsets:
             # The old cluster's leader epochs mean nothing here.
-            by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata, CLUSTER)
+            by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata, one.owner)
         # The time until expiry starts again.
         for group, offsets in by_group.items():
             if absent := {
@@ -102,7 +100,6 @@ class BackupAgent:
             }:
                 shard.offsets.commit(group, absent, now_ms)
         for name, record in request.sinks.items():
-            if store.get(keys.sink(name)) is None:
-                store.apply([Put(keys.sink(name), {**record, "done_ms": now_ms})])
+            shard.coordinator.multi_producer.import_sink(name, record)
         await completion(partial(store.when_durable, store.lsn))
         return Ack()

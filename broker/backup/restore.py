@@ -18,6 +18,8 @@ from msgspec.structs import replace
 from broker.backup.copying import offset_count
 from broker.backup.service import Backups, Report, some_of
 from broker.backup.sources import Source, choose_source
+from broker.config.broker_config import BrokerConfig
+from broker.config.broker_settings import BrokerSettings, Level
 from broker.metadata.backups import REBUILDS_FIELD, RESTORING_FIELD, SOURCE_FIELD, BackupRecord, Restored
 from broker.metadata.shards import shard_of
 from broker.metadata.topic import Rules
@@ -28,6 +30,7 @@ from broker.snapshots.taker import with_retries
 from raftish.tasks import Future, gather
 from storage.tiered.backups import TopicBackup
 from txn import keys
+from txn.ledger import CLUSTER, Resource
 from txn.store import Op, Put
 from wire.admin.backups import Progress, Response, Restore, TopicRestore
 from wire.errors import ErrorCode, KafkaError
@@ -97,7 +100,7 @@ class Restoration:
         self._request = request
 
     async def run(self, report: Report) -> Response:
-        """Raises KafkaError. Nothing is changed unless all topics can be created and all objects exist."""
+        """Raises KafkaError. Nothing is changed unless each topic passes `check_new` and all objects exist."""
         term, request = self._term, self._request
         if request.new_name is not None and len(request.topics) != 1:
             raise KafkaError(ErrorCode.invalid_request, "a new name needs exactly one topic")
@@ -105,11 +108,12 @@ class Restoration:
         source = await choose_source(self._backups, request, self._used_backups())
         targets = self._plan(source)
         unfinished = [one for one in targets if not one.is_present]
-        notices = [f"{one.name}: {notice}" for one in unfinished for notice in self._warnings(one.source)]
+        metadata, sinks = self._cluster_state(source)
+        config = self._config_with(metadata)
+        notices = [f"{one.name}: {text}" for one in unfinished for text in self._warnings(one.source, config)]
         report(Progress("checking that all objects exist"))
         await source.check_complete([one.source for one in unfinished])
         if not request.dry_run:
-            metadata, sinks = self._cluster_state(source)
             security = {key: metadata.pop(key) for key in list(metadata) if key.startswith(keys.SECURITY)}
             await self._add_records(metadata)
             new = [one for one in unfinished if one.topic_id is None]
@@ -178,8 +182,25 @@ class Restoration:
             factor = topic.replication_factor
         return view.replication_factor(factor)
 
-    def _warnings(self, topic: TopicBackup) -> Iterator[str]:
-        rules, now_ms = Rules.of(topic.config, self._term.topics.config), self._term.scheduler.now_ms()
+    def _config_with(self, metadata: Mapping[str, Any]) -> BrokerConfig:
+        """Return the broker settings that apply once these records are restored."""
+        settings = BrokerSettings(self._term.topics.config)
+        key = keys.broker_config(Level.ALL_BROKERS.value)
+        settings.restore(Level.ALL_BROKERS, self._merged(key, metadata.get(key, {})))
+        return settings.current
+
+    def _merged(self, key: str, restored: Any) -> Any:
+        """Return the value that a metadata record gets. What this cluster has set itself wins."""
+        known = self._term.store.get(key)
+        if known is None:
+            return restored
+        if key == keys.PRODUCER_IDS:
+            return max(known.value, restored)
+        is_mapping = key.startswith((keys.BROKER_CONFIGS, keys.GROUP_CONFIGS))
+        return restored | known.value if is_mapping else known.value
+
+    def _warnings(self, topic: TopicBackup, config: BrokerConfig) -> Iterator[str]:
+        rules, now_ms = Rules.of(topic.config, config), self._term.scheduler.now_ms()
         exceeded = {
             "retention.ms": topic.oldest_ms is not None
             and 0 <= rules.retention_ms < now_ms - topic.oldest_ms,
@@ -219,9 +240,10 @@ class Restoration:
     async def _add_records(self, records: dict[str, Any]) -> None:
         def ops(some: Sequence[str]) -> Iterator[Op]:
             for key in some:
-                known = self._term.store.get(key)
-                if known is None or (key == keys.PRODUCER_IDS and known.value < records[key]):
-                    yield Put(key, records[key])
+                value = self._merged(key, records[key])
+                if key.startswith(keys.GROUP_CONFIG_OWNERS):
+                    self._term.charges.set(Resource.GROUP_SETTINGS, key, {value: 1})
+                yield Put(key, value)
 
         all_keys = list(records)
         for first in range(0, len(all_keys), RECORDS_PER_BATCH):
@@ -230,7 +252,10 @@ class Restoration:
     async def _create(self, target: Target, source: Source) -> None:
         topic = target.source
         starts = [topic.spans[index][0] for index in range(len(topic.spans))]
-        restored = Restored((source.backup_id, topic.topic_id.hex), starts)
+        # A copy under another name must not use up the share of the original's owner.
+        owners = topic.owners if topic.owners and not self._request.new_name else {CLUSTER: len(starts)}
+        former_ids = (topic.topic_id, *topic.former_ids) if self._is_whole_cluster(source) else ()
+        restored = Restored((source.backup_id, topic.topic_id.hex), starts, owners, former_ids)
         created: Future[ReplicatedTopic | KafkaError] = Future()
         self._creator.create(
             target.name,
@@ -262,7 +287,9 @@ class Restoration:
 
         for offset in source.backup.offsets if source.backup is not None else ():
             if offset.topic_id in new_ids:
-                request_for(offset.group).offsets.append(replace(offset, topic_id=new_ids[offset.topic_id]))
+                owner = CLUSTER if self._request.new_name else offset.owner
+                restored = replace(offset, topic_id=new_ids[offset.topic_id], owner=owner)
+                request_for(offset.group).offsets.append(restored)
         for name, record in sinks.items():
             request_for(name).sinks[name] = record
         for request in (request for queue in requests.values() for request in queue):

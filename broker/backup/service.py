@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime
 from functools import partial
+from itertools import islice
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -19,6 +20,7 @@ from msgspec.structs import replace
 
 from broker.backup.operations import Operation, StoreJobs
 from broker.metadata.backups import BackupRecord, history_of
+from broker.metadata.topic import partitions_by_owner
 from broker.peers.backups import CopyRangeRequest, RangeCopied, Working
 from broker.replicas.topics import ReplicatedTopic
 from broker.snapshots.calls import ControllerTerm
@@ -36,7 +38,13 @@ log = logging.getLogger("sealog")
 
 T = TypeVar("T")
 
-METADATA_PREFIXES: Final = (keys.BROKER_CONFIGS, keys.GROUP_CONFIGS, keys.SECURITY, keys.PRODUCER_IDS)
+METADATA_PREFIXES: Final = (
+    keys.BROKER_CONFIGS,
+    keys.GROUP_CONFIGS,
+    keys.GROUP_CONFIG_OWNERS,
+    keys.SECURITY,
+    keys.PRODUCER_IDS,
+)
 SNAPSHOT_TIMEOUT_MS: Final = 15_000
 COPY_ATTEMPTS: Final = 4
 """Each takes a new snapshot, and reuses the ranges that earlier attempts have copied."""
@@ -184,6 +192,7 @@ class Backups:
             with contextlib.suppress(KafkaError):  # The next backup collects the garbage too.
                 await self._collect_garbage()
             raise
+        report(Progress("waiting for the store to mark the backup as complete"))
         await self._finish()
         log.info("backup %s is complete (%d bytes uploaded)", backup.info.id, backup.info.uploaded_bytes)
         report(Progress("deleting old backups"))
@@ -279,7 +288,14 @@ class _Creation:
         failures = 0
         while True:
             self._report(Progress("taking a snapshot"))
-            snapshot = await snapshots.for_backup(SNAPSHOT_TIMEOUT_MS)
+            try:
+                snapshot = await snapshots.for_backup(SNAPSHOT_TIMEOUT_MS)
+            except KafkaError as error:
+                message = (
+                    f"no backup was made, because a backup needs every topic and {error.message}. "
+                    'Earlier backups are still valid; see the runbook, "backup_failed"'
+                )
+                raise KafkaError(ErrorCode.kafka_storage_error, message) from None
             try:
                 backup = await self._copy(snapshot)
             except KafkaError as error:
@@ -348,14 +364,20 @@ class _Creation:
 
     def _describe(self, topic: ReplicatedTopic, ranges: list[RangeCopied]) -> TopicBackup:
         first = self._term.topics.ranges.get(topic.group_of(0))
+        record = self._term.store.get(keys.topic(topic.name))
+        spans = {number: span for one in ranges for number, span in one.spans.items()}
+        # Partitions that were added after the snapshot are not in the backup.
+        owners = Counter(partitions_by_owner(record.value) if record is not None else {}).elements()
         return TopicBackup(
             topic=topic.name,
             topic_id=topic.id,
             config=topic.config,
             replication_factor=first.factor if first is not None else 1,
-            spans={number: span for one in ranges for number, span in one.spans.items()},
+            spans=spans,
             size_bytes=sum(one.size_bytes for one in ranges),
             oldest_ms=min((one.oldest_ms for one in ranges if one.oldest_ms is not None), default=None),
             ranges=tuple(one.key for one in ranges),
             history=history_of(self._term.store, topic.name),
+            owners=dict(Counter(islice(owners, len(spans)))),
+            former_ids=topic.former_ids,
         )

@@ -87,8 +87,8 @@ class Controller:
         self.cluster_id: str = record.value["cluster_id"] if record is not None else new_uuid().hex[:22]
         if record is None:
             store.apply([Put(keys.NODE, {"cluster_id": self.cluster_id})])
-        context = ControllerTerm(store, scheduler, topics, view, rpc, new_uuid)
-        self.snapshots = SnapshotTaker(context, charges)
+        context = ControllerTerm(store, scheduler, topics, view, rpc, charges, new_uuid)
+        self.snapshots = SnapshotTaker(context)
         self.backups = Backups(context, self.snapshots, tiering.workers, self.cluster_id)
         nodes.register()
         loads, new_group = Loads(scheduler.now_ms, scheduler.monotonic_ms), self.topics.new_group

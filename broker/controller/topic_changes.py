@@ -10,15 +10,16 @@ from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Final
+from typing import Final
 from uuid import UUID
 
 from broker.config import topic_names, topic_settings
 from broker.controller.writes import Done, commit, stored_topic
 from broker.metadata.assignment import Assignment, assign, assigned_ranges, split_evenly
-from broker.metadata.backups import RESTORING_FIELD, SOURCE_FIELD, Restored
+from broker.metadata.backups import Restored
 from broker.metadata.placement import NodeView, Usage
 from broker.metadata.records import FIRST_GROUP, RangeRecord
+from broker.metadata.topic import partitions_by_owner
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler, Timer
@@ -77,7 +78,7 @@ class ControllerTopics:
     def _charge(self, key: str) -> None:
         """Charge the partitions in a topic's latest record to those who created them."""
         record = self._store.get(key)
-        self._charges.set(Resource.PARTITIONS, key, _partitions_by_owner(record.value) if record else {})
+        self._charges.set(Resource.PARTITIONS, key, partitions_by_owner(record.value) if record else {})
 
     def _commit(self, name: str, ops: Callable[[], list[Op]], done: Done) -> None:
         commit(self._store, f"topic {name!r}", ops, done)
@@ -169,7 +170,7 @@ class ControllerTopics:
                 self._range_ops(name, topic_id, 0, partitions, replication_factor, assignment, restored)
             )
             if restored:
-                record |= {SOURCE_FIELD: list(restored.source), RESTORING_FIELD: list(range(partitions))}
+                record |= restored.topic_fields()
                 ranges.append(Put(keys.log_starts(name), dict(enumerate(restored.start_offsets))))
             return [Put(keys.topic(name), record, ABSENT), *ranges]
 
@@ -356,7 +357,7 @@ class ControllerTopics:
             ranges = self._range_ops(
                 topic.name, topic.id, have, count - have, factor, assignment, None, wanted, existing
             )
-            owners = dict(Counter(_partitions_by_owner(record.value)) + Counter({owner: count - have}))
+            owners = dict(Counter(partitions_by_owner(record.value)) + Counter({owner: count - have}))
             return [
                 Put(
                     keys.topic(topic.name),
@@ -395,7 +396,3 @@ class ControllerTopics:
             return [*(Delete(key(topic.name)) for key in named), *map(Delete, ranges)]
 
         self._commit(topic.name, ops, done)
-
-
-def _partitions_by_owner(record: Mapping[str, Any]) -> Mapping[str, int]:
-    return record.get("owners") or {"": record["partitions"]}

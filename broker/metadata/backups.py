@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 import msgspec
 
@@ -15,6 +16,8 @@ SOURCE_FIELD: Final = "restored_from"
 """The field of a `/topic/` record that holds `Restored.source`."""
 RESTORING_FIELD: Final = "restoring"
 """The field of a `/topic/` record that lists the partitions which a restore has yet to open to clients."""
+FORMER_IDS_FIELD: Final = "former_ids"
+"""The field of a `/topic/` record that holds `Restored.former_ids`."""
 REBUILDS_FIELD: Final = "rebuilds"
 """The field of a `/topic/` record that counts how often restored partitions were opened."""
 
@@ -48,10 +51,24 @@ class Restored(NamedTuple):
     Attributes:
         source: The id of the backup, which is empty for tiered storage, and the topic's old id in hexadecimal.
         start_offsets: The offset at which each partition's log begins.
+        owners: How many partitions are charged to each owner, even above its share.
+        former_ids: The topic's ids in earlier clusters, latest first. Only the restore of a whole cluster sets them,
+            because they tell a sink that the topic has its last batch.
     """
 
     source: tuple[str, str]
     start_offsets: Sequence[int]
+    owners: Mapping[str, int]
+    former_ids: Sequence[UUID]
+
+    def topic_fields(self) -> dict[str, Any]:
+        """Return what to add to the new `/topic/` record."""
+        return {
+            SOURCE_FIELD: list(self.source),
+            RESTORING_FIELD: list(range(len(self.start_offsets))),
+            FORMER_IDS_FIELD: [one.bytes for one in self.former_ids],
+            "owners": dict(self.owners),
+        }
 
 
 def history_of(store: MetaStore, topic: str) -> int:

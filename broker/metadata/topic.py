@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 from uuid import UUID
 
 from broker.config import topic_settings as settings
@@ -135,3 +135,8 @@ class TopicView(Protocol):
     """The settings that differ from the defaults."""
     rules: Rules
     partitions: list[Partition]
+
+
+def partitions_by_owner(record: Mapping[str, Any]) -> dict[str, int]:
+    """Return how many partitions the value of a `/topic/` record charges to each owner."""
+    return record.get("owners") or {"": record["partitions"]}

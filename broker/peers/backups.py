@@ -9,8 +9,7 @@ from typing import Any
 
 from broker.peers.transactions import Ack, Refused
 from raftish.net.envelope import PeerMessage, Request
-from storage.tiered.backups import Spans, TopicBackup
-from wire.admin.snapshots import GroupOffset
+from storage.tiered.backups import OwnedOffset, Spans, TopicBackup
 
 
 class Working(PeerMessage, frozen=True, tag=140):
@@ -51,5 +50,5 @@ class RestoreShardRequest(Request[Ack | Refused], frozen=True, tag=144):
     """To a shard's leader: store those of these offsets and `/sink/` records that you do not have."""
 
     shard: int
-    offsets: list[GroupOffset]
+    offsets: list[OwnedOffset]
     sinks: dict[str, Any]

@@ -12,8 +12,9 @@ from msgspec import Struct
 from broker.peers.fields import NonNegative
 from broker.peers.transactions import Ack, Refused
 from raftish.net.envelope import PeerMessage, Request
+from storage.tiered.backups import OwnedOffset
 from txn import keys
-from wire.admin.snapshots import GroupOffset, PartitionSnapshot
+from wire.admin.snapshots import PartitionSnapshot
 
 
 class Cut(Struct, frozen=True, array_like=True):
@@ -89,7 +90,7 @@ class RangeEndsRequest(Request[RangeEnds | Refused], frozen=True, tag=125):
 
 
 class ShardState(PeerMessage, frozen=True, tag=128):
-    offsets: list[GroupOffset]
+    offsets: list[OwnedOffset]
     """Of two offsets of one group and partition, the later one counts."""
     sinks: dict[str, Any]
     """The `/sink/` records, by the sink's name."""

@@ -16,7 +16,7 @@ from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
 from broker.config.topic_names import SHARDS_TOPIC
-from broker.metadata.backups import RESTORING_FIELD
+from broker.metadata.backups import FORMER_IDS_FIELD, RESTORING_FIELD
 from broker.metadata.records import RangeRecord
 from broker.metadata.topic import Rules
 from storage.log.partition import PartitionLog
@@ -65,6 +65,8 @@ class ReplicatedTopic:
     partitions: list[Partition]
     restoring: frozenset[int] = frozenset()
     """The partitions that a restore is filling. Clients are told that they have no leader."""
+    former_ids: tuple[UUID, ...] = ()
+    """See `Restored.former_ids`."""
 
     @property
     def range_count(self) -> int:
@@ -249,6 +251,7 @@ class RangeTopics:
             self._put_in_force(topic)
         if RESTORING_FIELD in record:
             topic.restoring = frozenset(record[RESTORING_FIELD])
+            topic.former_ids = tuple(UUID(bytes=one) for one in record.get(FORMER_IDS_FIELD, ()))
         self._by_range_count[topic.range_count].discard(name)
         topic.groups = [(group, last) for _, last, group in groups]
         self._by_range_count[topic.range_count].add(name)

@@ -15,6 +15,7 @@ from broker.replicas.view import RangesView
 from raftish.net.envelope import PeerMessage, Request
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import TaskScope, completion, next_iteration, sleep
+from txn.ledger import Charges
 from txn.store import MetaStore, MetaStoreError, Op
 from wire.errors import ErrorCode, KafkaError
 
@@ -61,6 +62,7 @@ class ControllerTerm:
     topics: RangeTopics
     view: RangesView
     rpc: RpcEndpoint
+    charges: Charges
     new_uuid: Callable[[], UUID]
 
     async def commit(self, ops: Callable[[], Iterable[Op]]) -> None:

@@ -23,9 +23,10 @@ from broker.replicas.topics import ReplicatedTopic
 from broker.snapshots.calls import ControllerTerm, random_id, unavailable
 from broker.snapshots.pauses import Charge, ClusterPauses
 from raftish.tasks import Signal, completion, gather, next_iteration, sleep
-from txn.ledger import Charges, Resource
+from storage.tiered.backups import OwnedOffset
+from txn.ledger import Resource
 from txn.store import StoreFailed
-from wire.admin.snapshots import GroupOffset, Response, TakeSnapshot, TopicSnapshot
+from wire.admin.snapshots import Response, TakeSnapshot, TopicSnapshot
 from wire.errors import ErrorCode, KafkaError
 
 T = TypeVar("T")
@@ -70,7 +71,7 @@ class Snapshot:
         """Plan the attempt. Raises KafkaError."""
         self.id = random_id(term.new_uuid)
         self.topics: list[TopicSnapshot] = []
-        self.offsets: list[GroupOffset] = []
+        self.offsets: list[OwnedOffset] = []
         self.sinks: dict[str, Any] = {}
         self._term = term
         self._select = select
@@ -130,7 +131,7 @@ class Snapshot:
 
     async def _read_shard_state(self, node: int) -> None:
         partitions = {topic.topic_id: topic.partitions for topic in self.topics}
-        latest: dict[tuple[str, UUID, int], GroupOffset] = {}
+        latest: dict[tuple[str, UUID, int], OwnedOffset] = {}
         for page in count():
             state: ShardState = await self._term.ask(node, ShardStateRequest(self.id, page))
             self.sinks |= state.sinks
@@ -147,10 +148,10 @@ class Snapshot:
 class SnapshotTaker:
     """Takes the snapshots of one controller term."""
 
-    def __init__(self, term: ControllerTerm, charges: Charges) -> None:
+    def __init__(self, term: ControllerTerm) -> None:
         self._term = term
         self._pauses = ClusterPauses(term)
-        self._charges = charges
+        self._charges = term.charges
         self._busy_tenants: set[str] = set()
         self._turn_ended = Signal()
 
@@ -167,7 +168,8 @@ class SnapshotTaker:
         finally:
             self._charges.add(Resource.SNAPSHOTS, owner, -1)
         snapshot.close()
-        return Response(topics=tuple(snapshot.topics), offsets=tuple(snapshot.offsets))
+        offsets = tuple(one.without_owner() for one in snapshot.offsets)
+        return Response(topics=tuple(snapshot.topics), offsets=offsets)
 
     async def for_backup(self, timeout_ms: int) -> Snapshot:
         """Take a snapshot of everything, whose files stay pinned until the caller closes it. Raises KafkaError."""

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.shard import CoordinatorShard
+from broker.groups.pending_offsets import stored_offset
 from broker.peers.snapshots import (
     CaptureRequest,
     Cut,
@@ -39,9 +40,10 @@ from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import Future, TaskScope, completion, gather, next_iteration
 from storage.io.clock import Scheduler, Timer
 from storage.log.transactions import Writes
+from storage.tiered.backups import OwnedOffset
 from txn import keys
 from txn.store import MetaStore, Record
-from wire.admin.snapshots import GroupOffset, PartitionSnapshot
+from wire.admin.snapshots import PartitionSnapshot
 
 LEASE_MS: Final = 30_000
 """A watch ends when the controller has not mentioned it for this long."""
@@ -189,7 +191,8 @@ class Watches:
         for count, group in enumerate(request.ranges, 1):
             log = node.cleanup.log_of_group(group)
             if log is None or not log.leads or self._watches.get(snapshot) is not watch:
-                raise unavailable("a range is electing a leader")
+                name = log.hosted.record.name if log is not None else "a range"
+                raise unavailable(f"{name} is electing a leader")
             if group not in watch.ranges:
                 remote = node.tiering.catalog.records.get(log.topic_id)
                 watch.ranges[group] = WatchedRange(log, remote, pins_files=is_backup)
@@ -246,8 +249,8 @@ class Watches:
                 group, rest = keys.parse_group(key)
                 is_included = rest.startswith(keys.OFFSET_PART)
             if is_included:
-                offset, _, metadata, *_ = record.value
-                state.offsets.append(GroupOffset(group, *keys.parse_partition(key), offset, metadata))
+                one, at = stored_offset(record.value), keys.parse_partition(key)
+                state.offsets.append(OwnedOffset(group, *at, one.offset, one.metadata, one.owner))
         return state
 
 

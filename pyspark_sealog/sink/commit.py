@@ -14,7 +14,7 @@ from pyspark.sql.datasource import WriterCommitMessage
 
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.errors import BatchConflictError, SealogError
-from pyspark_sealog.sink.fingerprint import Fingerprint, plan_digest
+from pyspark_sealog.sink.fingerprint import Fingerprint, RowDigest, plan_digest
 from pyspark_sealog.sink.options import SinkOptions
 from pyspark_sealog.sink.task import Attempt, TaskResult
 from wire.admin import multi_producer as messages
@@ -40,20 +40,17 @@ def commit_batch(options: SinkOptions, task_messages: Sequence[WriterCommitMessa
     (attempt,) = attempts
     with_rows = [result for result in results if result.digest.rows]
     members = tuple(result.member for result in with_rows if result.member is not None)
-    fingerprint = Fingerprint.of(
-        (result.digest for result in with_rows),
-        plan_digest(options.checkpoint_location, attempt.query, attempt.batch),
-    )
+    digests = [result.digest for result in with_rows]
+    plan = plan_digest(options.checkpoint_location, attempt.query, attempt.batch)
     with Cluster(options.client) as cluster:
         if not with_rows:
             _abort_open_attempts(cluster, attempt)
         elif len(members) < len(with_rows):
             # A task found the batch id committed and wrote nothing. A Commit request could succeed without its rows
             # if the broker's record has expired since, so only read the record.
-            last = cluster.call_multi_producer(messages.Describe(sink=attempt.sink))
-            _verify_replay(attempt, fingerprint, last)
-        elif (outcome := _commit(cluster, attempt, members, fingerprint)).repeated:
-            _verify_replay(attempt, fingerprint, outcome)
+            _verify_replay(cluster, attempt, digests, plan)
+        elif _commit(cluster, attempt, members, Fingerprint.of(digests, plan)).repeated:
+            _verify_replay(cluster, attempt, digests, plan)
 
 
 def _commit(
@@ -77,8 +74,10 @@ def _commit(
         ) from error
 
 
-def _verify_replay(attempt: Attempt, fingerprint: Fingerprint, last: messages.Response) -> None:
-    """Raise unless `last`, the sink's last committed batch, is provably the batch of `attempt`."""
+def _verify_replay(cluster: Cluster, attempt: Attempt, digests: Sequence[RowDigest], plan: str) -> None:
+    """Raise unless the sink's last committed batch is provably the batch of `attempt`."""
+    topic_ids = tuple({topic_id for digest in digests for topic_id in digest.sums})
+    last = cluster.call_multi_producer(messages.Describe(sink=attempt.sink, topic_ids=topic_ids))
     if last.batch < attempt.batch:
         raise SealogError(
             f"the broker's record of sink {attempt.sink!r} expired while batch {attempt.batch} was running. "
@@ -90,7 +89,12 @@ def _verify_replay(attempt: Attempt, fingerprint: Fingerprint, last: messages.Re
     elif last.batch > attempt.batch:
         reason = "the broker can only verify a replay of the last batch"
     else:
-        reason = fingerprint.mismatch(last.fingerprint)
+        # The batch may have been committed before a restore gave its topics new ids.
+        former = (
+            Fingerprint.of(digests, plan, dict(zip(topic_ids, ids, strict=True))) for ids in last.former_ids
+        )
+        matching = (one for one in former if one.has_topics_of(last.fingerprint))
+        reason = next(matching, Fingerprint.of(digests, plan)).mismatch(last.fingerprint)
     if reason is not None:
         raise BatchConflictError(
             f"batch {attempt.batch} was not written: sink {attempt.sink!r} has already committed batch "

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple, Self
 from urllib.parse import urlsplit
@@ -67,11 +67,15 @@ class Fingerprint(NamedTuple):
     """A hash of the batch's entry in Spark's offset log, or empty if that is not available."""
 
     @classmethod
-    def of(cls, digests: Iterable[RowDigest], plan: str) -> Self:
-        """Combine the digests of a batch's tasks."""
+    def of(
+        cls, digests: Iterable[RowDigest], plan: str, former_ids: Mapping[UUID, UUID] | None = None
+    ) -> Self:
+        """Combine the digests of a batch's tasks. `former_ids` maps each topic id to the one before a restore."""
         sums: Counter[UUID] = Counter()
         for digest in digests:
             sums.update(digest.sums)
+        if former_ids is not None:
+            sums = Counter({former_ids[topic_id]: total for topic_id, total in sums.items()})
         topic_ids = sorted(sums)
         return cls(
             xxh3_128_hexdigest(b"".join(topic_id.bytes for topic_id in topic_ids)),
@@ -82,13 +86,16 @@ class Fingerprint(NamedTuple):
     def __str__(self) -> str:
         return "/".join(self)
 
+    def has_topics_of(self, stored: str) -> bool:
+        return stored.partition("/")[0] == self.topics
+
     def mismatch(self, stored: str) -> str | None:
         """Return why the stored fingerprint may belong to another batch, or None if it belongs to this one."""
         fields = stored.split("/")
         if len(fields) != len(self):
             return "it was committed without a fingerprint"
         committed = Fingerprint(*fields)
-        if committed.topics != self.topics:
+        if not self.has_topics_of(stored):
             return "it went to other topics, or to a topic that has since been deleted and created again"
         if committed.content == self.content or (self.plan and committed.plan == self.plan):
             return None

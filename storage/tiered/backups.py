@@ -11,6 +11,7 @@ See docs/internals/snapshots-and-backups.md, "Backup format". Every function may
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from typing import Final
@@ -72,6 +73,19 @@ class TopicBackup(Struct, frozen=True, kw_only=True):
     """The keys of its `RangeBackup`s. Empty for a tiered topic's manifest."""
     history: int = 0
     """Changes whenever offsets of the topic are given to other records: by an unsafe recovery or a rebuilt range."""
+    owners: dict[str, int] = {}
+    """How many of its partitions are charged to each owner. Empty if that is unknown."""
+    former_ids: tuple[UUID, ...] = ()
+    """Its ids in the clusters from which its cluster was restored, latest first."""
+
+
+class OwnedOffset(GroupOffset, frozen=True):
+    """A committed offset, and who is charged for it."""
+
+    owner: str
+
+    def without_owner(self) -> GroupOffset:
+        return GroupOffset(self.group, self.topic_id, self.partition, self.offset, self.metadata)
 
 
 class Backup(Struct, frozen=True, kw_only=True):
@@ -79,7 +93,7 @@ class Backup(Struct, frozen=True, kw_only=True):
 
     info: BackupInfo
     topics: list[TopicBackup]
-    offsets: list[GroupOffset]
+    offsets: list[OwnedOffset]
     sinks: bytes
     """A msgpack map from each sink's name to its record."""
     metadata: bytes
@@ -190,7 +204,11 @@ def needed_of_topic(store: ObjectStore, cluster_id: str, topic_id: UUID) -> set[
         ranges_prefix(data_directory(cluster_id, one), topic_id) for one in _complete_ids(store, cluster_id)
     )
     range_keys = [key for prefix in prefixes for key in store.keys(prefix) if key.endswith(_DOCUMENT)]
-    return {key for piece in pieces_of(store, range_keys) for key in piece.keys}
+    needed: set[str] = set()
+    for range_key in range_keys:
+        with contextlib.suppress(ObjectNotFound):  # `collect_garbage` has deleted it since the listing.
+            needed.update(key for piece in pieces_of(store, [range_key]) for key in piece.keys)
+    return needed
 
 
 def all_ids(store: ObjectStore, cluster_id: str) -> set[str]:

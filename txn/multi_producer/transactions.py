@@ -15,8 +15,9 @@ transactions".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from typing import Any
 
 from storage.io.clock import Scheduler, Timer
 from txn import keys
@@ -85,6 +86,13 @@ class MultiProducerTransactions:
             for key, record in store.scan(keys.SINKS):
                 self._charges.set(Resource.SINKS, key, {record.value.get("owner", ""): 1})
         self._arm_timer()
+
+    def import_sink(self, sink: str, record: Mapping[str, Any]) -> None:
+        """Store a sink's record from a backup, unless the sink has one. Its time until expiry starts again."""
+        store, key = self._stores.of(sink), keys.sink(sink)
+        if store.get(key) is None:
+            store.apply([Put(key, {**record, "done_ms": self._scheduler.now_ms()})])
+            self._charges.set(Resource.SINKS, key, {record["owner"]: 1})
 
     # -- queries
 

@@ -6,6 +6,7 @@ See docs/design.md, "Multi-producer transactions". `wire.admin.private_api` defi
 from __future__ import annotations
 
 from typing import Annotated, Final
+from uuid import UUID
 
 from msgspec import Meta, Struct
 
@@ -86,6 +87,9 @@ class Extend(_Request, frozen=True, kw_only=True, tag="extend"):
 class Describe(_Request, frozen=True, kw_only=True, tag="describe"):
     """Ask for a sink's last committed batch and its undecided batches."""
 
+    topic_ids: Annotated[tuple[UUID, ...], Meta(max_length=10_000)] = ()
+    """The topics whose `Response.former_ids` are wanted."""
+
 
 Request = Enlist | Commit | Abort | Extend | Describe
 
@@ -114,3 +118,5 @@ class Response(Answer, frozen=True, kw_only=True):
     undecided: tuple[Undecided, ...] = ()
     fingerprint: str = ""
     """If `repeated` is set: the fingerprint that the sink's last batch was committed with."""
+    former_ids: tuple[tuple[UUID, ...], ...] = ()
+    """What `Describe.topic_ids` were in each cluster from which all those topics were restored with the sinks."""

@@ -58,7 +58,7 @@ def handle(node: CoordinatorShard, call: Call, request: messages.Request) -> Ste
         case messages.Extend():
             groups.extend(*at, request.timeout_ms, reply)
         case messages.Describe():
-            _describe(node, call, request.sink)
+            _describe(node, call, request)
 
 
 def refuse(call: Call, request: messages.Request, code: ErrorCode) -> None:
@@ -91,8 +91,8 @@ def _offsets(node: CoordinatorShard, request: messages.Commit) -> Steps[dict[str
     return by_group
 
 
-def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
-    groups = node.coordinator.multi_producer
+def _describe(node: CoordinatorShard, call: Call, request: messages.Describe) -> None:
+    sink, groups = request.sink, node.coordinator.multi_producer
     last = groups.last_done(sink)
     undecided = tuple(
         messages.Undecided(
@@ -106,7 +106,9 @@ def _describe(node: CoordinatorShard, call: Call, sink: str) -> None:
         if group.sink == sink
     )
     found = _response(last, repeated=True) if last is not None else messages.Response()
-    call.answer_private(replace(found, undecided=undecided))
+    topics = map(node.topics.get_by_id, request.topic_ids)
+    former_ids = zip(*(topic.former_ids if topic is not None else () for topic in topics), strict=False)
+    call.answer_private(replace(found, undecided=undecided, former_ids=tuple(former_ids)))
 
 
 def _response(done: GroupOutcome, repeated: bool) -> messages.Response:

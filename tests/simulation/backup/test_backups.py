@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -11,7 +12,7 @@ from uuid import uuid4
 import pytest
 
 from broker.config.broker_config import BackupConfig
-from storage.tiered import jobs
+from storage.tiered import backups, jobs
 from tests.simulation.backup.site import Site, sizes
 from tests.simulation.tiered.world import GRACE_MS
 from tests.support.campaigns import campaign_size
@@ -222,6 +223,30 @@ def test_verify_names_damaged_and_missing_objects_and_a_new_backup_replaces_them
     assert f"{key} does not exist" in site.refusal("backup", "verify")
     site.back_up()
     site.sealog("backup", "verify")
+
+
+@pytest.mark.parametrize("fault", ["cut_power", "replace_disk"])
+def test_a_backup_names_an_offline_range_and_keeps_the_earlier_backup(fault: str) -> None:
+    site = Site(3, backup=BackupConfig(keep=1), repair_damaged_replicas=True)
+    other = (site.controller + 1) % 3
+    site.create("orders", assignment=[[other]])
+    site.put(0, b"a", name="orders")
+    site.back_up()
+    getattr(site.cluster, fault)(other)
+    site.advance(3_000)
+    with patch("broker.backup.service.SNAPSHOT_TIMEOUT_MS", 1_000):
+        assert re.search("needs every topic and .*orders.* has no leader", site.refusal("backup", "create"))
+    assert restored(site).contents("orders") == [{0: b"a"}]
+
+
+def test_a_sweep_does_not_fail_over_a_backup_that_is_being_deleted() -> None:
+    site = Site(1)
+    site.create_topic({})
+    site.put(0, b"a")
+    cluster_id, listed = site.back_up()["cluster_id"], list(site.bucket.objects)
+    site.sealog("backup", "delete", "--yes", *site.backup_ids())
+    with patch.object(site.bucket, "keys", lambda prefix: [key for key in listed if key.startswith(prefix)]):
+        assert backups.needed_of_topic(site.bucket, cluster_id, site.node(0).topics.get("t").id) == set()
 
 
 def test_a_backup_fails_if_the_nodes_do_not_share_their_store() -> None:

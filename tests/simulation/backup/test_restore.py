@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
 
 from broker.cli.offline.check import check_node
 from broker.config.security_config import SecurityConfig
+from broker.security.caller import Caller
 from broker.security.records import ACLS, QUOTAS, USERS
 from storage.recovery.check import check_directory
 from tests.simulation.backup.site import Site, sizes
@@ -15,11 +17,14 @@ from tests.simulation.tiered.world import GRACE_MS, TIERED
 from tests.support.sim import admin
 from tests.support.sim.node import batch
 from tests.support.sim.producer import Producer, produce_fields
+from txn.ledger import Resource
 from wire.admin import layouts, multi_producer
 from wire.admin.backups import Restore
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
+GROUP = 32
+"""The type of a consumer group in IncrementalAlterConfigs."""
 UPLOADED = [{0: b"a", 1: b"b", 2: b"c"}, {0: b"d"}]
 ALL = [UPLOADED[0], {0: b"d", 1: b"e", 2: b"f"}]
 sources = pytest.mark.parametrize("has_backup", [True, False], ids=["backup", "tiered"])
@@ -110,6 +115,65 @@ def test_users_acls_quotas_settings_and_sinks_are_restored_once(size: int) -> No
 
 
 @sizes
+def test_what_is_restored_is_charged_to_its_owners_but_a_copy_is_not(size: int) -> None:
+    def usage(site: Site) -> list[int]:
+        ledgers = [site.node(node).access.ledger for node in site.nodes]
+        resources = "partitions", "groups", "offset_bytes", "group_settings", "sinks"
+        return [sum(one.held(Resource(name), "User:alice") for one in ledgers) for name in resources]
+
+    old = Site(1)
+    with patch.object(Caller, "owner", "User:alice"):
+        old.create_topic({})
+        producer = old.transaction()
+        old.send_offset(producer, 0)
+        old.finish(producer)
+        admin.change(old.client(), GROUP, "g", [("consumer.session.timeout.ms", admin.SET, "50000")])
+        old.ask_private(ApiKey.SEALOG_MULTI_PRODUCER, multi_producer.Commit(sink="s", members=()))
+    admin.grow(old.client(), "t", 3)
+    old.back_up()
+    new = Site(size, old)
+    new.restore()
+    assert all(usage(old))
+    assert usage(new) == usage(old)
+    new.restore("t", "--as", "copy")
+    assert usage(new) == usage(old)
+
+
+def test_dynamic_settings_are_added_to_those_of_the_new_cluster_and_count_for_the_warnings() -> None:
+    def change(site: Site, name: str, value: str) -> None:
+        admin.change(site.client(), admin.BROKER, "", [(name, admin.SET, value)])
+
+    old = old_site(has_backup=False)
+    change(old, "log.retention.ms", "10000")
+    change(old, "message.max.bytes", "5000")
+    old.back_up()
+    new = Site(1, old)
+    change(new, "message.max.bytes", "6000")
+    new.advance(20_000)
+    assert "exceed retention.ms" in new.sealog("restore", "--yes").stderr
+    settings = {name: one.value for name, one in admin.describe(new.client(), admin.BROKER, "").items()}
+    assert settings == {"log.retention.ms": "10000", "message.max.bytes": "6000"}
+
+
+@sizes
+def test_a_sink_learns_the_former_ids_only_of_topics_that_were_restored_with_it(size: int) -> None:
+    def former_ids(site: Site) -> tuple:
+        client = site.coordinator("s")
+        request = multi_producer.Describe(sink="s", topic_ids=(site.node(0).topics.get("t").id,))
+        return client.wait(client.send_private(ApiKey.SEALOG_MULTI_PRODUCER, request)).former_ids
+
+    first = old_site()
+    second = Site(1, first)
+    second.restore()
+    third, backup_id = Site(size, second), second.back_up()["id"]
+    third.restore("--backup", backup_id)
+    assert former_ids(third) == tuple((site.node(0).topics.get("t").id,) for site in (second, first))
+    admin.delete_topic(third.client(), "t")
+    third.restore("t", "--backup", backup_id)
+    assert former_ids(third) == ()
+
+
+@sizes
 @sources
 def test_a_rehearsal_never_changes_its_source_and_does_not_depend_on_it(size: int, has_backup: bool) -> None:
     live = old_site(has_backup=has_backup)
@@ -171,6 +235,18 @@ def test_a_deleted_tiered_topic_is_restored_in_its_grace_period_or_from_versioni
     site.advance(GRACE_MS + 1_000)
     assert "t-1: offsets 1 to 2 existed at" in site.sealog("restore", "--yes", "t").stderr
     assert site.contents("t") == site.contents("early") == UPLOADED
+
+
+def test_objects_that_are_put_back_stay_while_a_backup_needs_others_of_their_deleted_topic() -> None:
+    site = old_site()
+    site.evict()
+    versions = dict(site.bucket.objects)
+    admin.delete_topic(site.client(), "t")
+    site.advance(GRACE_MS + 1_000)
+    site.bucket.objects.update(versions)
+    site.advance(2_000)
+    site.restore("t", "--from-tiered")
+    assert site.contents() == ALL
 
 
 def lose_disk(site: Site, node: int) -> None:

@@ -2,10 +2,14 @@
 
 import itertools
 from collections.abc import Iterator
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from click.testing import CliRunner
 
+from bench.systems.sealog import SealogProcess
+from broker.cli.main import main
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.decode import HEADERS_TYPE
 from pyspark_sealog.errors import BatchConflictError, SealogError
@@ -182,3 +186,26 @@ def test_one_task_looks_up_new_topics_while_a_request_is_in_flight(admin: Topics
     run.commit(run.run_tasks(0, batches()))
     for name in names:
         admin.await_numbers(name, range(100))
+
+
+def test_the_last_batch_is_skipped_after_the_restore_of_its_cluster(tmp_path: Path) -> None:
+    def sealog(broker: SealogProcess, *args: str) -> None:
+        result = CliRunner().invoke(main, [*args, "--bootstrap-server", broker.address])
+        assert result.exit_code == 0, result.output
+
+    def write(admin: Topics, batch_id: int, number: int) -> None:
+        tasks = (rows([number + index], topic=name) for index, name in enumerate(names))
+        QueryRun(admin.options(), "q").write(batch_id, *tasks)
+
+    names, settings = ["a", "b", "c", "d"], {"remote_storage.url": str(tmp_path / "store")}
+    with SealogProcess(tmp_path / "old", settings=settings) as old, Topics(old.address) as admin:
+        write(admin, 0, 10)
+        sealog(old, "backup", "create")
+    with SealogProcess(tmp_path / "new", settings=settings) as new, Topics(new.address) as admin:
+        sealog(new, "restore", "--yes")
+        with pytest.raises(BatchConflictError, match="it had different rows"):
+            write(admin, 0, 11)
+        for batch_id, number in (0, 10), (1, 20), (1, 20):
+            write(admin, batch_id, number)
+        for index, name in enumerate(names):
+            admin.await_numbers(name, [10 + index, 20 + index])
