@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from broker.backup.copying import offset_count
 from broker.backup.service import Backups, Report, some_of
-from broker.backup.sources import Source, choose_source
+from broker.backup.sources import Source, choose_source, other_sources
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings, Level
 from broker.metadata.backups import REBUILDS_FIELD, RESTORING_FIELD, SOURCE_FIELD, BackupRecord, Restored
@@ -106,6 +106,8 @@ class Restoration:
             raise KafkaError(ErrorCode.invalid_request, "a new name needs exactly one topic")
         report(Progress("reading the store"))
         source = await choose_source(self._backups, request, self._used_backups())
+        if request.topics and not request.backup:
+            source.notices += await other_sources(self._backups, source)
         targets = self._plan(source)
         unfinished = [one for one in targets if not one.is_present]
         metadata, sinks = self._cluster_state(source)

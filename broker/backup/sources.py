@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from uuid import UUID
 
 from broker.backup.operations import StoreJobs
 from broker.backup.service import Backups, some_of
@@ -68,6 +69,35 @@ async def choose_source(backups: Backups, request: Restore, used: Collection[str
         message = f"backup {request.backup} has no topic {', '.join(_absent(topics, request.topics))}"
         raise KafkaError(ErrorCode.resource_not_found, message)
     return await _tiered_source(backups, request.topics)
+
+
+async def other_sources(backups: Backups, source: Source) -> list[str]:
+    """Describe what else the store has of the topics that were chosen from a backup. The operator may want that."""
+    if source.backup is None:
+        return []
+    chosen, cluster_id = {one.topic: one for one in source.topics}, source.backup.info.cluster_id
+    notices: dict[UUID, str] = {}
+    try:
+        # A producer may have created a deleted topic again, before the backup.
+        for info in await backups.all():
+            if info.cluster_id == cluster_id and info.id < source.backup_id:
+                for one in (await backups.load(info)).topics:
+                    if one.topic in chosen and one.topic_id != chosen[one.topic].topic_id:
+                        notices[one.topic_id] = (
+                            f"{one.topic}: an earlier topic had this name; to restore that one, add --backup {info.id}"
+                        )
+        by_id = {one.topic_id.hex: one for one in source.topics if not backups.has_topic(one.topic_id)}
+        for _, tiered in await source.store.read(replay.stored_logs, set(by_id)) if by_id else ():
+            spans = by_id.get(tiered.topic_id.hex, tiered).spans
+            if more := sum(
+                max(0, end - spans.get(index, (0, 0))[1]) for index, (_, end) in tiered.spans.items()
+            ):
+                notices[tiered.topic_id] = (
+                    f"{tiered.topic}: tiered storage has {more} offset(s) beyond the backup; see --from-tiered"
+                )
+    except KafkaError as error:
+        return [*notices.values(), f"cannot look for other sources: {error.message}"]
+    return list(notices.values())
 
 
 def _selected(topics: list[TopicBackup], wanted: Collection[str]) -> list[TopicBackup]:

@@ -185,7 +185,8 @@ async def restore(
         config=config,
     )
     response = await _run(client, request)
-    _warn(response.notices)
+    notices = response.notices
+    _warn(notices)
     info = response.backups[0] if response.backups else None
     source = (
         f"backup {info.id} of cluster {info.cluster_id}, as of {_time(info.started_ms)}"
@@ -202,9 +203,7 @@ async def restore(
         request = replace(request, backup=info.id if info else "", from_tiered=info is None)
         response = await _run(client, replace(request, token=uuid4(), dry_run=False))
     if as_json:
-        print_json(
-            {"backup": info, "dry_run": dry_run, "topics": response.topics, "notices": response.notices}
-        )
+        print_json({"backup": info, "dry_run": dry_run, "topics": response.topics, "notices": notices})
     else:
         print_table(
             ("topic", "state", "partitions", "replicas", "offsets", "size"), map(_row, response.topics)

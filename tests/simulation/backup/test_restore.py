@@ -249,6 +249,19 @@ def test_objects_that_are_put_back_stay_while_a_backup_needs_others_of_their_del
     assert site.contents() == ALL
 
 
+def test_the_restore_of_a_deleted_topic_names_the_sources_that_have_more() -> None:
+    site = old_site()
+    (first,) = site.backup_ids()
+    site.put(1, b"after the backup")
+    site.evict()
+    admin.delete_topic(site.client(), "t")
+    assert "has 1 offset(s) beyond the backup" in site.sealog("restore", "--dry-run", "t").stderr
+    site.create("t")
+    site.back_up()
+    (notice,) = site.json("restore", "--yes", "t", "--as", "u")["notices"]
+    assert f"add --backup {first}" in notice
+
+
 def lose_disk(site: Site, node: int) -> None:
     site.cluster.replace_disk(node)
     site.until(lambda: "replica_lost" in site.problems() and -1 in site.leaders("t"))
