@@ -28,6 +28,7 @@ from broker.snapshots.taker import Snapshot, SnapshotTaker
 from broker.tiering.interfaces import Workers
 from raftish.tasks import Signal, gather, sleep
 from storage.tiered import backups, replay
+from storage.tiered import manifest as layout
 from storage.tiered.backups import Backup, TopicBackup
 from storage.tiered.store import CorruptObject, ObjectNotFound, ObjectStore
 from txn import keys
@@ -185,7 +186,9 @@ class Backups:
             base = [] if full else await self.own_store.run(_newest_intact, self.cluster_id)
             backup = await _Creation(self.term, self.cluster_id, base, report).run(self._snapshots)
             report(Progress("checking that all objects exist"))
-            await self.own_store.run(backups.stage, backup)
+            range_keys = [key for topic in backup.topics for key in topic.ranges]
+            # Pickling many consumer offsets for the worker would block the event loop far longer than encoding them.
+            await self.own_store.run(backups.stage, backup.info, range_keys, layout.encode(backup))
             await self.record(committed=backup.info)
         except KafkaError as error:
             await self.record(is_running=False, failure=error.message)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import dataclass, field
+from itertools import chain, islice
 from typing import Any, Final, Protocol
 from urllib.parse import unquote
 from uuid import UUID
@@ -49,6 +50,7 @@ LEASE_MS: Final = 30_000
 """A watch ends when the controller has not mentioned it for this long."""
 PAGE_RECORDS: Final = 1_000
 RANGES_PER_ITERATION: Final = 100
+BACKED_UP_PREFIXES: Final = (keys.GROUPS, keys.SINKS)
 
 
 class WatchingNode(Protocol):
@@ -138,7 +140,9 @@ class Watch:
     lease: Timer
     ranges: dict[int, WatchedRange] = field(default_factory=dict)
     on_end: ExitStack = field(default_factory=ExitStack)
-    captured: list[tuple[str, Record]] | None = None
+    captured: Iterator[tuple[str, Record]] | None = None
+    page: tuple[int, list[tuple[str, Record]]] | None = None
+    """The number and the records of the last page that was read from `captured`. Its request may be repeated."""
     cut: Cut | None = None
 
 
@@ -214,9 +218,7 @@ class Watches:
         for watch in filter(None, map(self._watches.get, request.snapshots)):
             if watch.captured is None:
                 shards = self._pauses.serving(watch.request.shards)
-                watch.captured = [
-                    one for shard in shards for one in _records(shard.store, watch.request.groups)
-                ]
+                watch.captured = chain(*(_records(shard.store, watch.request.groups) for shard in shards))
         return Ack()
 
     async def _range_ends(self, request: RangeEndsRequest) -> RangeEnds:
@@ -233,9 +235,12 @@ class Watches:
         watch = self.renewed(request.snapshot)
         if watch.captured is None or watch.cut is None:
             raise unavailable("the node has restarted")
-        first, groups = request.page * PAGE_RECORDS, watch.request.groups
-        state = ShardState([], {}, has_more=first + PAGE_RECORDS < len(watch.captured))
-        for key, record in watch.captured[first : first + PAGE_RECORDS]:
+        # The controller asks for one page after the other, and ignores the response to a late copy of a request.
+        if watch.page is None or watch.page[0] < request.page:
+            watch.page = request.page, list(islice(watch.captured, PAGE_RECORDS))
+        records, groups = watch.page[1], watch.request.groups
+        state = ShardState([], {}, has_more=len(records) == PAGE_RECORDS)
+        for key, record in records:
             if key.startswith(keys.SINKS):
                 state.sinks[unquote(key.removeprefix(keys.SINKS))] = record.value
                 continue
@@ -255,7 +260,12 @@ class Watches:
 
 
 def _records(store: MetaStore, groups: list[str] | None) -> Iterator[tuple[str, Record]]:
-    """Yield the records that a snapshot may need, with the pending offsets last and in the order of the shard's log."""
-    for prefix in (keys.GROUPS, keys.SINKS) if groups is None else map(keys.group_offsets, groups):
-        yield from store.scan(prefix)
-    yield from sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3])
+    """Capture the records that a snapshot may need, with the pending offsets last and in the order of the shard's log.
+
+    Commits wait for this call, so a backup's records are selected only as the result is read.
+    """
+    pending = sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3])
+    if groups is not None:
+        return chain([one for group in groups for one in store.scan(keys.group_offsets(group))], pending)
+    records = store.copy_records().items()
+    return chain((one for one in records if one[0].startswith(BACKED_UP_PREFIXES)), pending)

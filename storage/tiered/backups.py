@@ -140,10 +140,10 @@ def load(store: ObjectStore, cluster_id: str, backup_id: str) -> Backup:
     return read_document(store, _catalog(cluster_id) + backup_id + _DOCUMENT, Backup)
 
 
-def stage(store: ObjectStore, backup: Backup) -> None:
-    """Write a backup's document, once all objects that it needs are found. The backup counts only after `publish`."""
-    check_complete(store, (key for topic in backup.topics for key in topic.ranges))
-    put_verified(store, _catalog(backup.info.cluster_id) + backup.info.id + _DOCUMENT, layout.encode(backup))
+def stage(store: ObjectStore, info: BackupInfo, range_keys: Iterable[str], document: bytes) -> None:
+    """Write an encoded `Backup`, once all objects that it needs are found. The backup counts only after `publish`."""
+    check_complete(store, range_keys)
+    put_verified(store, _catalog(info.cluster_id) + info.id + _DOCUMENT, document)
 
 
 def publish(store: ObjectStore, info: BackupInfo) -> None:

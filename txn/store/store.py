@@ -54,6 +54,10 @@ class MetaStore:
         """
         return self._state.scan(prefix, after, limit)
 
+    def copy_records(self) -> dict[str, Record]:
+        """Return all records as of now, in no particular order. This is many times faster than `scan`."""
+        return self._state.copy_records()
+
     def count(self, prefix: str) -> int:
         """Return the number of records under `prefix`, without iterating over them."""
         return self._state.count(prefix)

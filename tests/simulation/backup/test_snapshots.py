@@ -7,11 +7,12 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 from unittest.mock import Mock, patch
+from uuid import uuid4
 
 import pytest
 
 from broker.config.broker_config import Limits
-from broker.peers.snapshots import Cut, PauseRequest, RangeEndsRequest, ResumeRequest
+from broker.peers.snapshots import Cut, PauseRequest, RangeEndsRequest, ResumeRequest, ShardStateRequest
 from broker.security.quotas import QuotaKind
 from broker.snapshots.pauses import MAX_PAUSE_MS, REST_FACTOR
 from tests.simulation.backup.site import Site, sizes
@@ -19,6 +20,7 @@ from tests.simulation.engine.profiles import snapshots_under_load
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_seed, campaign_size
 from tests.support.sim.admin import grow
+from wire.admin.backups import CreateBackup
 from wire.admin.snapshots import PartitionSnapshot, Response, TakeSnapshot
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
@@ -199,3 +201,26 @@ def test_the_history_checker_rejects_weakened_snapshots(
             if rules <= found:
                 break
     assert rules <= found
+
+
+@sizes
+def test_a_backup_has_the_offsets_of_its_pause_although_it_reads_them_later(size: int) -> None:
+    def commit(offset: int) -> None:
+        site.send_offset(producer, offset)
+        site.finish(producer)
+        site.advance(300)  # until the offset is no longer pending
+
+    site = Site(size)
+    site.create_topic({}, partitions=1)
+    site.put(0, b"a", b"b")
+    producer = site.transaction()
+    commit(1)
+    held = intercept(site, ShardStateRequest)
+    site.client().send_private(ApiKey.SEALOG_BACKUP, CreateBackup(token=uuid4()))
+    site.until(lambda: held)
+    commit(2)
+    deliver(held)
+    site.until(site.backup_ids)
+    new = Site(1, site)
+    new.restore()
+    assert new.group_offset() == 1

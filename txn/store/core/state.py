@@ -158,6 +158,10 @@ class State:
 
     # -- reading
 
+    def copy_records(self) -> dict[str, Record]:
+        """Return all records, in no particular order."""
+        return self._records.copy()
+
     def count(self, prefix: str) -> int:
         """Return the number of records under `prefix`, without iterating over them."""
         if not prefix:
