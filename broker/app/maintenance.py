@@ -89,8 +89,9 @@ class Maintenance:
             node.metadata_barrier.catch_up,
         )
         self._repair = ReplicaRepair(
-            disk, scheduler, rpc, replicas, node.view, self.rebuilds, node.leaderships.resign
+            scheduler, rpc, replicas, node.consensus.metadata, self.rebuilds, node.leaderships.resign
         )
+        self._tasks.spawn(self._repair.watch_metadata(is_enabled=config.repair_damaged_replicas))
         if config.scrub_bytes_per_second:
             scrubber = Scrubber(
                 disk,

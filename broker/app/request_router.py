@@ -18,6 +18,7 @@ from typing import Any, Final
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
 from broker.api.data import metadata
+from broker.api.data.delete_records import needs_current_end
 from broker.api.forwarding import Relay, forward
 from broker.api.shard_calls import ShardCalls, ShardKey
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
@@ -100,7 +101,7 @@ class RequestRouter:
         """The calls given to the local controller."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
             ApiKey.LIST_OFFSETS: self._after_barrier(HANDLERS[ApiKey.LIST_OFFSETS]),
-            ApiKey.DELETE_RECORDS: self._after_barrier(HANDLERS[ApiKey.DELETE_RECORDS]),
+            ApiKey.DELETE_RECORDS: self._after_barrier(HANDLERS[ApiKey.DELETE_RECORDS], needs_current_end),
         }
         self.permissions = PERMISSIONS
         self.handlers: dict[int, Handler] = {
@@ -158,26 +159,33 @@ class RequestRouter:
 
         return handle
 
-    def _after_barrier(self, handler: Handler) -> Handler:
+    def _after_barrier(
+        self, handler: Handler, needs_barrier: Callable[[Partition, Any], bool] | None = None
+    ) -> Handler:
         """For ListOffsets and DeleteRecords: a deposed leader would take its old high watermark for the current one.
 
         The request also waits for a split or merge, during which no log has current offsets.
         """
 
-        def partitions(request: Any) -> Iterator[Partition]:
+        def partitions(
+            request: Any, only: Callable[[Partition, Any], bool] | None = None
+        ) -> Iterator[Partition]:
             return (
                 topic.partitions[one.partition_index]
                 for wanted in request.topics
                 if (topic := self.topics.get(wanted.name)) is not None
                 for one in wanted.partitions
                 if 0 <= one.partition_index < len(topic.partitions)
+                and (only is None or only(topic.partitions[one.partition_index], one))
             )
 
         @stepwise
         def handle(node: Any, call: Call, request: Any) -> Steps[None]:
             deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
             while True:
-                yield from wait_if(partial(self.cluster.confirm_leadership, partitions(request)))
+                yield from wait_if(
+                    partial(self.cluster.confirm_leadership, partitions(request, needs_barrier))
+                )
                 if not self._may_hold(deadline_ms) or not any(
                     map(self.cluster.awaits_successor, partitions(request))
                 ):

@@ -155,6 +155,9 @@ class Probe:
         yield from self._member.links.findings()
         yield from self.tiering.findings()
         yield from self._rebuilds(node)
+        if (damage := self._member.metadata.log.replica.damage) is not None:
+            subject = f"{METADATA} on {node}"
+            yield Finding(Kind.REPLICA_DAMAGED, subject, f"the replica of {subject} is damaged: {damage}")
         for hosted in self.replicas.faulty():
             subject = f"{hosted.name} on {node}"
             if hosted.damage is not None:

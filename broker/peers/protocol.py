@@ -35,7 +35,7 @@ CODEC: Final = MessageCodec(
         shards.SinkOffsetsRequest,
         transfer.ListSegmentsRequest,
         transfer.SegmentChunkRequest,
-        transfer.RollRequest,
+        transfer.MetadataSnapshotWanted,
         transfer.ReplicaStatesRequest,
         transactions.TransactionMessages,
         transactions.AbortRequest,

@@ -54,18 +54,11 @@ class SegmentChunkRequest(Request[Chunk], frozen=True, tag=46):
     position: NonNegative
 
 
-class RollResponse(PeerMessage, frozen=True, tag=48):
-    index: NonNegative
-    """The Raft index of the committed roll. The leader's sealed segments reach at least this far."""
-    term: NonNegative
-    loss_term: NonNegative
-    """The leader's current term and `HardState.loss_term`."""
+class MetadataSnapshotWanted(PeerMessage, frozen=True, tag=51):
+    """To the controller: begin a new metadata segment, so that the sender can drop a damaged one."""
 
-
-class RollRequest(Request[RollResponse], frozen=True, tag=47):
-    """A damaged replica to its leader: seal everything that you have now, even if it holds no records."""
-
-    group: int
+    active_segment_id: NonNegative
+    """The sender's. The controller ignores the message if it has begun a later segment already."""
 
 
 class ReplicaState(Struct, frozen=True, array_like=True):
@@ -77,6 +70,8 @@ class ReplicaState(Struct, frozen=True, array_like=True):
     is_damaged: bool = False
     configurations: tuple[tuple[int, ...], ...] = ()
     """For the metadata group, the voters of the committed and of the latest configuration."""
+    leads: bool = False
+    """The replica is the leader of `term`, and `last_entry` is of that term."""
 
 
 class ReplicaStatesResponse(PeerMessage, frozen=True, tag=50):

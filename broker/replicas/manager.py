@@ -24,13 +24,14 @@ from broker.replicas.loader import CREATE_AGAIN_MS, ReplicaEvents, ReplicaLoader
 from broker.replicas.raft.damaged_files import set_aside
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.loss_record import LossRecord
+from broker.replicas.raft.metadata_log import reserve_metadata_space
 from broker.replicas.raft.refill import Refills
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
 from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
-from storage.io.disk_guard import DiskGuard
+from storage.io.disk_guard import NO_SPACE, DiskGuard
 from storage.log.replicated.log_start import FIRST_RETRY_MS, LAST_RETRY_MS, SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
@@ -331,8 +332,14 @@ class ReplicaManager:
         The replica stays in its group meanwhile. It votes and applies retention, which may free the space.
         """
         if type(message) is AppendRequest:
-            replica = self.replica_of(group) if message.entries else None
-            return replica is None or replica.writer.make_room(message.entries)
+            replica = self.refills.replicas.get(group) if message.entries else None
+            if replica is None or group >= FIRST_GROUP:
+                return replica is None or replica.writer.make_room(message.entries)
+            try:
+                reserve_metadata_space(self._disk, replica, message.entries)
+            except OSError as error:
+                self.disk_guard.note_error(error)
+                return error.errno not in NO_SPACE  # The write reports any other error.
         return not (type(message) is SnapshotRequest and self.disk_guard.is_full and _is_range(group))
 
     def create_again(self, hosted: HostedReplica) -> None:
@@ -352,19 +359,6 @@ class ReplicaManager:
         self._stop(hosted)
         hosted.range = hosted.deleter = hosted.replica_waiters = None
         self._events.on_gone(hosted.number)
-
-    async def prepare_for_copy(self, group: int, term: int, loss_term: int) -> None:
-        """Durably update the hard state of an offline replica whose log is about to be replaced. Raises OSError.
-
-        Args:
-            term: The term of the new log's last entry. Raft requires a current term that is no lower.
-            loss_term: The loss term that goes with the new log.
-        """
-        state = self._hard_states.state(group).marked_suspect()
-        if term > state.term:
-            state = state._replace(term=term, vote=None)
-        self._hard_states.write(group, state._replace(loss_term=max(state.loss_term, loss_term)))
-        await completion(self._hard_states.when_all_durable)
 
     async def start_over(self, hosted: HostedReplica) -> None:
         """Set the files of an offline replica aside, and create an empty one that is to be rebuilt.

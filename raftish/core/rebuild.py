@@ -5,7 +5,8 @@ set, it goes through two stages:
 
 1. It ignores all messages. Its driver collects a `PeerState` from every other member, and passes the result of
    `bounds_from` to `Raft.resume_rebuild`.
-2. It follows leaders, but does not campaign or vote until its durable log is as up to date as `Bounds.last_entry`.
+2. It follows leaders. Until its durable log is as up to date as `Bounds.last_entry`, it does not campaign, and votes
+   as if its log ended there.
 
 Only the mark is durable, so a restart returns to the first stage.
 """
@@ -33,31 +34,25 @@ class Bounds(NamedTuple):
     term: int
     loss_term: int
     last_entry: tuple[int, int]
-    is_vote_needed: bool
-    """The intact voters are no majority, as in a group of two, so they cannot elect a leader alone."""
 
 
 def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collection[int]]) -> Bounds | None:
     """Combine the states of all other members. Return None if committed entries may have no copy left.
 
     A majority of answers is not enough: the one node that is missing may be a candidate that holds a forgotten vote,
-    or a leader that has counted a forgotten acknowledgement.
+    or a leader that has counted a forgotten acknowledgement. A replica that has kept its term and vote needs only the
+    state of a leader of that term or a later one, whose log has all that can ever be committed with its help.
 
     Args:
         configurations: The voters of each configuration that may be in effect.
     """
     logs = {node: state.last_entry for node, state in peers.items() if state.last_entry is not None}
-    is_vote_needed = False
-    for voters in configurations:
-        intact = len(logs.keys() & set(voters))
-        if 2 * intact < len(voters):
-            return None
-        is_vote_needed |= 2 * intact == len(voters)
+    if any(2 * len(logs.keys() & set(voters)) < len(voters) for voters in configurations):
+        return None
     return Bounds(
         max(state.term for state in peers.values()),
         max(state.loss_term for state in peers.values()),
         max(logs.values()),
-        is_vote_needed,
     )
 
 
@@ -77,7 +72,7 @@ class Rebuild:
         if not self._raft.outbox.hard_state.rebuilding:
             return True
         bounds = self.bounds
-        return bounds is not None and bounds.is_vote_needed and (last_term, last_index) >= bounds.last_entry
+        return bounds is not None and (last_term, last_index) >= bounds.last_entry
 
     def finish_if_caught_up(self) -> None:
         log, outbox = self._raft.log, self._raft.outbox

@@ -46,6 +46,16 @@ def check_space(disk: Disk, size_bytes: int, reserve_bytes: int, *, use_half: bo
         raise OSError(errno.ENOSPC, f"less than {reserve_bytes:,} bytes would stay free (disk_reserve_bytes)")
 
 
+def probe_space(disk: Disk, size_bytes: int) -> None:
+    """Allocate space and give it back, or raise OSError. A quota can be exhausted while the file system has room."""
+    with contextlib.closing(disk.open(PROBE_NAME, create=not disk.exists(PROBE_NAME))) as file:
+        disk.remove(PROBE_NAME)
+        try:
+            file.allocate(0, size_bytes)
+        finally:
+            file.truncate(0)  # Closing alone would free the space only in the background.
+
+
 class DiskGuard:
     """Decides whether a segment may grow, and tracks whether the disk counts as full.
 
@@ -133,19 +143,8 @@ class DiskGuard:
     def _has_room(self) -> bool:
         try:
             check_space(self._disk, self._wanted_bytes, self._reserve_bytes)
-            self._probe()
+            probe_space(self._disk, self._wanted_bytes)
         except OSError as error:
             logger.debug("The disk is still full: %s", error)
             return False
         return True
-
-    def _probe(self) -> None:
-        """Allocate the space and give it back: a quota can be exhausted while the file system has room."""
-        with contextlib.closing(
-            self._disk.open(PROBE_NAME, create=not self._disk.exists(PROBE_NAME))
-        ) as file:
-            self._disk.remove(PROBE_NAME)
-            try:
-                file.allocate(0, self._wanted_bytes)
-            finally:
-                file.truncate(0)  # Closing alone would free the space only in the background.

@@ -93,7 +93,7 @@ def test_nodes_join_and_leave_and_damaged_replicas_are_rebuilt(operator: str) ->
 
 
 def test_damage_that_is_never_repaired_is_found() -> None:
-    with patch.object(ReplicaRepair, "_may_rebuild", return_value=False):
+    with patch.object(ReplicaRepair, "_try_to_start_over", return_value=False):
         results = (simulate(draw_for(seed, 3)) for seed in seeds_with("bit rot"))
         assert any("damage is not repaired" in one for result in results for one in result.violations)
 

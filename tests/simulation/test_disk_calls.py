@@ -36,6 +36,7 @@ PINNED = {
 
 REPLACED = {"open", "pwritev", "rename"}
 INVENTORY = {
+    "disk-probe": {"open", "remove", "allocate", "truncate"},
     "raft/loss-record.*": {"pwritev"},
     "raft/hard-states": {"pwritev"},
     "raft/metadata/*.ckpt": {"remove"},

@@ -13,6 +13,7 @@ from broker.api.data.acknowledged_writes import catch_up
 from broker.api.waits import Countdown
 from broker.net.call import Call, Steps, stepwise
 from broker.replicas.topics import ReplicatedTopic
+from txn.participant.partition import Partition
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DeleteRecordsPartition, DeleteRecordsRequest
 
@@ -56,7 +57,9 @@ def handle(node: NodeContext, call: Call, request: DeleteRecordsRequest) -> Step
         codes: dict[int, ErrorCode] = {}
         for index, one in partitions.items():
             try:
-                yield from catch_up(node.topics.partition(topic, index))
+                partition = node.topics.partition(topic, index)
+                if needs_current_end(partition, one):
+                    yield from catch_up(partition)
                 offsets[index] = _offset(node, topic, one)
                 codes[index] = ErrorCode.none
             except KafkaError as refused:
@@ -71,6 +74,14 @@ def handle(node: NodeContext, call: Call, request: DeleteRecordsRequest) -> Step
             yield _MOVE_COST_US
         yield 0
     pending.arrive()
+
+
+def needs_current_end(partition: Partition, wanted: DeleteRecordsPartition) -> bool:
+    """Return False for an offset that is known to be committed.
+
+    Such a request must not wait for the followers, which may need the space that it frees.
+    """
+    return not 0 <= wanted.offset <= partition.high_watermark
 
 
 def _offset(node: NodeContext, topic: ReplicatedTopic | None, wanted: DeleteRecordsPartition) -> int:

@@ -14,27 +14,30 @@ from typing import Final
 from broker.metadata.moves import removal_obstacle
 from broker.metadata.records import RangeRecord
 from broker.peers.transfer import ReplicaState, ReplicaStatesRequest, ReplicaStatesResponse
+from broker.replicas.hosted import HostedReplica
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.damaged_files import delete_damaged_files
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.raft.peer_directory import PeerDirectory
 from raftish.core.entries import HardState
-from raftish.core.rebuild import PeerState, bounds_from
+from raftish.core.rebuild import Bounds, PeerState, bounds_from
 from raftish.host.group import Group
 from raftish.host.host import Host
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
-from raftish.tasks import Signal, TaskScope, gather, sleep
+from raftish.tasks import Signal, TaskScope, TimedOut, gather, sleep, timeout
 from storage.io.disk import Disk
 
 log = logging.getLogger("sealog")
 
 PASS_INTERVAL_MS: Final = 200
 FLUSH_POLL_MS: Final = 5
+CATCH_UP_TIMEOUT_MS: Final = 2_000
 GROUPS_PER_REQUEST: Final = 500
 REPORT_REPAIR_MS: Final = 24 * 3_600_000
 """A repair can be over between two scrapes, so it is reported for this long afterwards."""
 _RETRY: Final = Retry(first_ms=200, max_ms=800, max_attempts=3)
+_UNKNOWN_CAUSE: Final = "missing, outdated or damaged data from its peers; its log has the details"
 
 _States = dict[int, dict[int, ReplicaState]]
 """By Raft group and then by node."""
@@ -67,6 +70,9 @@ class RebuildDriver:
         self._without_source: set[int] = set()
         self._silent: set[int] = set()
         self._last_repair: tuple[int, str] | None = None
+        self._known_bounds: dict[int, tuple[HardState, Bounds]] = {}
+        """Of the replicas that `start_over` has emptied. A further loss changes the hard state, and so voids them."""
+        self._cause = _UNKNOWN_CAUSE
         self._has_resumed = False
         """Tells a rebuild that succeeded from one that ended because its topic was deleted."""
         self._marked = Signal()
@@ -151,10 +157,12 @@ class RebuildDriver:
                 await self._resume_ranges([number for number in waiting if self._needs_peers(number)])
             self._silent.clear()
             self._without_source.clear()
+            self._known_bounds.clear()
             log.warning("No replica on this node is waiting for a rebuild any more")
             if self._has_resumed:
                 self._has_resumed = False
-                self.note_repair("missing, outdated or damaged data from its peers; its log has the details")
+                self.note_repair(self._cause)
+            self._cause = _UNKNOWN_CAUSE
 
     def _needs_peers(self, number: int) -> bool:
         # A replica that is not open cannot resume, but the answers show whether it has a source at all.
@@ -185,10 +193,11 @@ class RebuildDriver:
         members: set[int],
         configurations: Iterable[Collection[int]],
     ) -> None:
-        if members - states.keys() - {self._rpc.node_id}:
-            return
-        peers = {node: PeerState(one.term, one.loss_term, one.last_entry) for node, one in states.items()}
-        bounds = bounds_from(peers, configurations)
+        marked, bounds = self._known_bounds.get(number, (None, None))
+        if number not in self._hard_states or marked != self._hard_states.state(number):
+            if members - states.keys() - {self._rpc.node_id}:
+                return
+            bounds = _bounds(states, configurations)
         if bounds is None:
             self._without_source.add(number)
             return
@@ -196,6 +205,7 @@ class RebuildDriver:
         group = self._awaiting_bounds(number)
         if group is not None:
             group.resume_rebuild(bounds)
+            self._known_bounds.pop(number, None)
             self._has_resumed = True
 
     def _delete_damaged_files(self) -> None:
@@ -204,15 +214,46 @@ class RebuildDriver:
         except OSError as error:
             log.warning("Cannot delete the files of replicas that have been rebuilt: %s", error)
 
-    async def has_undamaged_peers(self, number: int, record: RangeRecord) -> bool:
-        """Return whether all other replicas of a range are up, complete, and not known to be damaged."""
-        others = self._others(record)
-        states = (await self._collect({number: others}, is_rebuilding=False))[number]
-        intact = {node for node, one in states.items() if one.last_entry and not one.is_damaged}
-        # The rebuild then needs an answer from each of them, and not only from a majority.
-        return intact == others and not any(
-            removal_obstacle(voters, self._rpc.node_id, intact) for voters in (record.replicas, record.goal)
-        )
+    # Damaged replicas.
+
+    async def bounds_without(self, hosted: HostedReplica) -> Bounds | None:
+        """Return the bounds for rebuilding a damaged replica, or None if it must keep its files for now.
+
+        The result is only a forecast unless the replica is offline. An offline replica reports no log, so of two that
+        ask at the same time, at least one sees that it cannot rely on the other.
+        """
+        try:
+            await timeout(self._host.scheduler, CATCH_UP_TIMEOUT_MS, self._catch_up())
+        except TimedOut:
+            return None
+        number, record, node_id = hosted.number, hosted.record, self._rpc.node_id
+        others, configurations = self._others(record), (record.replicas, record.goal)
+        committed = hosted.replica.commit_index if hosted.replica is not None else 0
+        states = (await self._collect({number: others}, is_rebuilding=hosted.replica is None))[number]
+        own = self._hard_states.state(number)
+        has_leader = not own.rebuilding and any(one.leads and one.term >= own.term for one in states.values())
+        intact = [node for node, one in states.items() if one.last_entry and one.last_entry[1] >= committed]
+        damaged = [node for node in intact if states[node].is_damaged]
+        if (
+            not (has_leader or others <= states.keys())
+            or any(removal_obstacle(voters, node_id, intact, damaged) for voters in configurations)
+            # Damaged replicas that still work take turns, so that their Raft group keeps a majority.
+            or (not hosted.has_failed and any(node < node_id for node in damaged))
+        ):
+            return None
+        return _bounds(states, configurations)
+
+    async def start_over(self, hosted: HostedReplica) -> bool:
+        """Replace a damaged, offline replica with an empty one that is to be rebuilt, if `bounds_without` allows it.
+
+        Raises like `ReplicaManager.start_over`.
+        """
+        if (bounds := await self.bounds_without(hosted)) is None:
+            return False
+        self._cause = f"its replica of range {hosted.name} from its peers: {hosted.damage}"
+        self._known_bounds[hosted.number] = self._hard_states.state(hosted.number).marked_rebuilding(), bounds
+        await self._manager.start_over(hosted)
+        return True
 
     # Sending ReplicaStatesRequest.
 
@@ -277,4 +318,10 @@ class RebuildDriver:
             raft.log.last_durable_entry,
             is_damaged=hosted is not None and hosted.damage is not None,
             configurations=() if hosted else tuple(tuple(sorted(one.voters)) for one in memberships),
+            leads=raft.is_leader and raft.log.last_durable_entry[0] == raft.term,
         )
+
+
+def _bounds(states: Mapping[int, ReplicaState], configurations: Iterable[Collection[int]]) -> Bounds | None:
+    peers = {node: PeerState(one.term, one.loss_term, one.last_entry) for node, one in states.items()}
+    return bounds_from(peers, configurations)

@@ -1,24 +1,12 @@
 """Brings back replicas that are damaged or that failed on a full disk, while the node's other replicas keep serving.
 
-A damaged replica may have lost entries that it has acknowledged, so it must not vote or acknowledge with what is left.
-It is rebuilt outside its Raft group:
-
-1. The replica leaves the group and keeps its term and vote.
-2. It asks the leader to roll the active segment. The other replicas commit that roll without it.
-3. It copies and verifies all sealed segments up to the roll, and replaces its files with them.
-4. It joins the group again.
-
-A majority committed the roll after step 1, so the leader was still current then. Every entry that the replica ever
-acknowledged therefore either precedes the roll or can never be committed. A crash before the end of step 3 leaves the
-old files.
-
-In a range with two replicas the other one cannot commit a roll alone. There the damaged replica starts over with an
-empty log, and `RebuildDriver` brings it back. See docs/operations/disk-full-and-repair.md.
+A damaged replica of a range starts over with an empty log, and `RebuildDriver` brings it back like a wiped one. The
+metadata needs no copy, because the node has all of it in memory: a new snapshot makes the damaged segment obsolete.
+See docs/raft.md, "Refilling a replica", and docs/operations/disk-full-and-repair.md.
 """
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 from collections.abc import Callable
@@ -26,30 +14,26 @@ from functools import partial
 from typing import Final
 
 from broker.metadata.records import directory
-from broker.peers.transfer import FetchFailed, RollRequest, RollResponse
+from broker.peers.transfer import MetadataSnapshotWanted
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.view import RangesView
-from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
+from broker.replicas.raft.metadata_group import MetadataGroup, Role
+from raftish.net.rpc import RpcEndpoint
 from raftish.tasks import TaskScope, completion, sleep
 from storage.io.clock import Paced, Scheduler
-from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE
-from storage.log.replicated.install_snapshot import SnapshotStaging
 from storage.segment.format import CorruptLog
 
 log = logging.getLogger("sealog")
 
 CHECK_INTERVAL_MS: Final = 500
 POLL_MS: Final = 20
-ROLL_RETRY: Final = Retry(first_ms=1_000, max_ms=1_000, max_attempts=5)
-FIRST_BACKOFF_MS: Final = 1_000
-MAX_BACKOFF_MS: Final = 60_000
+RETRY_MS: Final = 1_000
 
 
 class ReplicaRepair:
-    """Watches this node's replicas and repairs them. It also serves the `RollRequest` of other nodes.
+    """Watches this node's replicas and repairs them.
 
     Args:
         transfer_leadership: Called with a Raft group and a callback for the end of the attempt.
@@ -57,29 +41,25 @@ class ReplicaRepair:
 
     def __init__(
         self,
-        disk: Disk,
         scheduler: Scheduler,
         rpc: RpcEndpoint,
         replica_manager: ReplicaManager,
-        view: RangesView,
+        metadata: MetadataGroup,
         rebuilds: RebuildDriver,
         transfer_leadership: Callable[[int, Callable[[], None]], None],
     ) -> None:
-        self._disk = disk
         self._scheduler = scheduler
         self._rpc = rpc
         self._manager = replica_manager
-        self._view = view
+        self._metadata = metadata
         self._rebuilds = rebuilds
         self._transfer_leadership = transfer_leadership
-        self._tasks = TaskScope()
         self._checks = Paced(scheduler, CHECK_INTERVAL_MS, self._check)
         replica_manager.on_fault = self._checks.wake
-        rpc.serve(RollRequest, lambda peer, request, respond: self._tasks.spawn(self._roll(request, respond)))
+        rpc.on(MetadataSnapshotWanted, self._on_snapshot_wanted)
 
     def close(self) -> None:
         self._checks.close()
-        self._tasks.close()
 
     def _check(self) -> None:
         for hosted in self._manager.faulty():
@@ -95,7 +75,7 @@ class ReplicaRepair:
             if hosted.repair is None and hosted.stage in (Stage.HERE, Stage.FAILED):
                 if hosted.damage is not None and self._manager.repairs_damage:
                     hosted.repair = TaskScope()
-                    hosted.repair.spawn(self._rebuild_until_done(hosted))
+                    hosted.repair.spawn(self._start_over_when_safe(hosted))
                 elif code in NO_SPACE and not self._manager.disk_guard.is_full:
                     hosted.repair = TaskScope()
                     hosted.repair.spawn(self._reopen_until_done(hosted))
@@ -106,7 +86,7 @@ class ReplicaRepair:
         """The files are as after a crash, so normal recovery is enough."""
         await self._take_offline(hosted)
         while hosted.damage is None and not await self._reopen(hosted):
-            await sleep(self._scheduler, FIRST_BACKOFF_MS)
+            await sleep(self._scheduler, RETRY_MS)
         hosted.repair = None
 
     async def _take_offline(self, hosted: HostedReplica) -> None:
@@ -129,100 +109,52 @@ class ReplicaRepair:
 
     # After damage.
 
-    async def _rebuild_until_done(self, hosted: HostedReplica) -> None:
-        backoff_ms = FIRST_BACKOFF_MS
-        while True:
-            while not self._may_rebuild(hosted):
-                if await self._try_to_start_over(hosted):
-                    hosted.repair = None
-                    return
-                await sleep(self._scheduler, CHECK_INTERVAL_MS)
-            if await self._manager.refills.in_turn(partial(self._try_to_rebuild, hosted)):
-                break
-            # The node id keeps two damaged replicas of one range from retrying at the same time for ever.
-            await sleep(self._scheduler, backoff_ms * (1 + self._rpc.node_id % 7))
-            backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
+    async def _start_over_when_safe(self, hosted: HostedReplica) -> None:
+        while not await self._try_to_start_over(hosted):
+            await sleep(self._scheduler, CHECK_INTERVAL_MS)
+        log.warning("The replica of range %s starts over, and is rebuilt from its peers", hosted.name)
         hosted.repair = None
 
     async def _try_to_start_over(self, hosted: HostedReplica) -> bool:
-        record = hosted.record
-        # Only a leader completes a move, a split or a merge, and two voters elect none without this replica.
-        may_have_two_voters = 2 in (len(record.replicas), len(record.goal), len(record.holders))
-        if not may_have_two_voters or self._manager.disk_guard.is_full:
-            return False
-        if record.becomes and not hosted.has_failed:
+        if hosted.record.becomes and not hosted.has_failed:
             return False  # The split or merge goes on, and its children are repaired instead.
-        if not await self._rebuilds.has_undamaged_peers(hosted.number, record):
+        if self._manager.disk_guard.is_full or await self._rebuilds.bounds_without(hosted) is None:
             return False
+        if self._manager.leads(hosted):
+            await completion(partial(self._transfer_leadership, hosted.number))
+        was_serving = hosted.stage is Stage.HERE
         await self._take_offline(hosted)
         try:
-            await self._manager.start_over(hosted)
+            if await self._rebuilds.start_over(hosted):
+                return True
         except OSError as error:
             log.warning("Cannot rebuild the replica in %s yet: %s", directory(hosted.number), error)
             return False
-        return True
+        if was_serving:
+            await self._reopen(hosted)  # A peer has failed meanwhile.
+        return False
 
-    def _may_rebuild(self, hosted: HostedReplica) -> bool:
-        """A replica that still works leaves its group only if the others keep a majority without it."""
-        status = self._view.leader_status(hosted.number)
-        if status is None or hosted.record.becomes:
-            return False
-        others = set(status.in_sync).difference([self._rpc.node_id], self._view.down_nodes())
-        return len(others) > len(status.voters) // 2 and not self._manager.disk_guard.is_full
+    # After damage in the metadata log.
 
-    async def _try_to_rebuild(self, hosted: HostedReplica) -> bool:
-        if not self._may_rebuild(hosted):
-            return False  # A peer has failed while this replica waited for its turn.
-        was_serving = hosted.stage is Stage.HERE
-        if self._manager.leads(hosted):
-            await completion(partial(self._transfer_leadership, hosted.number))
-        await self._take_offline(hosted)
-        try:
-            await self._replace_files(hosted)
-        except (FetchFailed, RpcFailed, OSError) as error:
-            log.warning("Cannot rebuild the replica in %s yet: %s", directory(hosted.number), error)
-            if was_serving:
-                await self._reopen(hosted)
-            return False
-        self._rebuilds.note_repair(f"its replica of range {hosted.name} from its peers: {hosted.damage}")
-        hosted.damage = None
-        if not await self._reopen(hosted):
-            return False
-        log.warning("The replica of range %s has been rebuilt from its peers", hosted.name)
-        return True
+    async def watch_metadata(self, *, is_enabled: bool) -> None:
+        """Log damage in the metadata log and, if `is_enabled`, repair it. Runs until it is cancelled."""
+        metadata_log = self._metadata.log
+        while True:
+            while (damage := metadata_log.replica.damage) is None:
+                await metadata_log.damaged.wait()
+            log.error("The cluster metadata on this node is damaged: %s", damage)
+            if not is_enabled:
+                return
+            while metadata_log.replica.damage is not None:
+                await sleep(self._scheduler, RETRY_MS)
+                leader = metadata_log.group.leader if metadata_log.group is not None else None
+                if leader is not None and metadata_log.awaits_snapshot:
+                    self._rpc.send(leader, MetadataSnapshotWanted(metadata_log.replica.active.segment_id))
+            log.warning("A new snapshot has replaced the damaged cluster metadata")
+            self._rebuilds.note_repair(f"its cluster metadata: {damage}")
 
-    async def _replace_files(self, hosted: HostedReplica) -> None:
-        group, record = hosted.number, hosted.record
-        roll = await self._rpc.call(partial(self._view.leader_of, group), RollRequest(group), ROLL_RETRY)
-        staging = SnapshotStaging(self._disk, directory(group), record.id, *record.log_span)
-        try:
-            await self._manager.refills.copy(group, staging, record.replicas, roll.index)
-            # If the copy reaches into a later leader's term, assume that this leader has lost entries.
-            loss_term = roll.loss_term if staging.last_term <= roll.term else staging.last_term
-            await self._manager.prepare_for_copy(group, staging.last_term, loss_term)
-        except OSError:
-            with contextlib.suppress(OSError):  # The next attempt or restart removes what is left.
-                staging.discard()
-            raise
-        await completion(staging.name)
-
-    # At the leader.
-
-    async def _roll(self, request: RollRequest, respond: Respond[RollResponse]) -> None:
-        hosted = self._manager.hosted.get(request.group)
-        replica = hosted.replica if hosted is not None else None
-        asked_at = replica.last_index if replica is not None else 0
-        while replica is not None and replica.leads and not replica.is_retiring:
-            for segment in replica.chain.own_segments:
-                numbering = segment.numbering
-                if segment.state == "SEALED" and numbering.last_index > asked_at:
-                    respond(
-                        RollResponse(
-                            numbering.last_index, replica.term, self._view.own_loss_term(request.group)
-                        )
-                    )
-                    return
-            if replica.active.numbering.first_index <= asked_at + 1:
-                replica.roll()
-            await sleep(self._scheduler, POLL_MS)
-        respond(None)
+    def _on_snapshot_wanted(self, peer: int, message: MetadataSnapshotWanted) -> None:
+        metadata = self._metadata
+        is_current = metadata.log.replica.active.segment_id == message.active_segment_id
+        if metadata.role is Role.LEADING and is_current and metadata.log.has_room_to_roll():
+            metadata.snapshot()

@@ -1,4 +1,4 @@
-"""Looks for damage in the sealed segments of this node's replicas, slowly and in the background."""
+"""Looks for damage in the sealed segments of this node's ranges and metadata, slowly and in the background."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from broker.replicas.manager import ReplicaManager
+from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.tasks import completion, sleep
 from storage.io.clock import Scheduler
 from storage.io.disk import ColdRead, Disk, load_ends
@@ -53,7 +54,7 @@ class Scrubber:
         due: set[int] = set()
         while True:
             await sleep(self._scheduler, PAUSE_MS)
-            due.update(self._changed())
+            due.update(self._changed(), [METADATA_GROUP])
             if self._scheduler.monotonic_ms() >= full_pass_ms:
                 full_pass_ms = self._scheduler.monotonic_ms() + self._interval_ms
                 due.update(self._replica_manager.hosted)
@@ -63,7 +64,7 @@ class Scrubber:
     async def _verify_range(self, group: int) -> bool:
         """Verify the range's new sealed segments. Return False if some have to be tried again."""
         verified = self._verified.pop(group, set())
-        replica = self._replica_manager.replica_of(group)
+        replica = self._replica_manager.refills.replicas.get(group)
         if replica is None:
             return True
         sealed = [segment for segment in replica.segments if segment.state == "SEALED"]

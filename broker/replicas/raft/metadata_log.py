@@ -22,18 +22,26 @@ from broker.replicas.raft.range_group import RangeGroup
 from raftish.core import membership
 from raftish.core.entries import Entry
 from raftish.core.membership import Membership
+from raftish.tasks import Signal
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
+from storage.io.disk_guard import check_space, probe_space
 from storage.io.small_files import replace_file
 from storage.log.replicated.entry_reader import read_entries
 from storage.log.replicated.log_start import SegmentDeleter
 from storage.log.replicated.replica import RangeReplica
 from storage.recovery.replica_recovery import open_replica
-from storage.segment.format import TEMPORARY_SUFFIX, CorruptLog, encode_header_block, segment_name
+from storage.segment.format import (
+    TEMPORARY_SUFFIX,
+    CorruptLog,
+    control_entry_size,
+    encode_header_block,
+    segment_name,
+)
 from storage.segment.layout import MAX_SEGMENT_BYTES, LogConfig, RangeHooks
 from storage.segment.log_ends import LogEnds
 from storage.segment.numbering import NORMAL, EntryLike
-from storage.segment.payloads import Batch, decode, encode_batch
+from storage.segment.payloads import Batch, decode, encode_batch, is_batch
 from storage.segment.segment_file import Segment
 from txn.store.replicated import Image
 from wire.records.encoding import Record, build_batch, iterate_records
@@ -101,6 +109,19 @@ def replay(segments: Sequence[Segment], last: int) -> tuple[Image, list[int]]:
     return image, snapshot_ends
 
 
+def reserve_metadata_space(disk: Disk, replica: RangeReplica, entries: Sequence[EntryLike]) -> None:
+    """Raise OSError unless a follower has room for `entries`, and for the segments that they begin.
+
+    A follower must refuse entries that it cannot write, because a failed write of the metadata stops the node.
+    """
+    active = replica.active
+    size_bytes = sum(control_entry_size(entry.payload) for entry in entries)  # A batch needs less.
+    if replica.state == "OPEN" and active.end + size_bytes > active.allocated:
+        active.reserve_at_least(active.end + size_bytes, _CONFIG)
+    if rolls := sum(entry.kind == NORMAL and not is_batch(entry.payload) for entry in entries):
+        probe_space(disk, size_bytes + (rolls + 1) * PREALLOCATE_BYTES)
+
+
 class MetadataLog(RangeGroup):
     """The `GroupLog` of the metadata group. `load` must be called after the constructor and after `reopen`.
 
@@ -111,6 +132,7 @@ class MetadataLog(RangeGroup):
         founders: The configuration before the first membership entry. The log is created before the cluster has
             formed, so its headers lack it.
         on_failed: Called when a write or flush has failed for good.
+        damaged: Notified when `replica.damage` is set. That is cleared when the damaged segment is dropped.
     """
 
     founders: Membership
@@ -119,6 +141,7 @@ class MetadataLog(RangeGroup):
     def __init__(self, node_id: int, disk: Disk, scheduler: Scheduler, ends: LogEnds | None = None) -> None:
         """Open the log as `open_replica` does, or create it in an empty directory."""
         self.on_failed: Callable[[Exception], None] = lambda error: None
+        self.damaged = Signal()
         self._disk = disk
         self._ends = ends or LogEnds()
         self._scheduler = scheduler
@@ -152,6 +175,7 @@ class MetadataLog(RangeGroup):
             ),
             config=_CONFIG,
         )
+        replica.on_damage = self.damaged.notify
         self.deleter = SegmentDeleter(self._disk, self._scheduler, replica)
         return replica
 
@@ -160,7 +184,7 @@ class MetadataLog(RangeGroup):
 
     def reopen(self) -> None:
         """Open the files of a snapshot installation. Blocks. Raises CorruptLog or OSError."""
-        self.replica = self._open()
+        self.replaced(self._open())
 
     def load(self) -> Image:
         """Return the store as of the last entry that is known to be committed. Raises like `replay`."""
@@ -220,12 +244,21 @@ class MetadataLog(RangeGroup):
 
         None is due while the disk lacks room for the next snapshot, because a failed write stops the node.
         """
-        if self._batch_bytes < max(min_bytes, self._snapshot_bytes):
-            return False
+        return self._batch_bytes >= max(min_bytes, self._snapshot_bytes) and self.has_room_to_roll()
+
+    def has_room_to_roll(self) -> bool:
+        size_bytes = self.replica.active.end + 2 * PREALLOCATE_BYTES
         try:
-            return self._disk.space()[1] > self.replica.active.end + 2 * PREALLOCATE_BYTES
+            check_space(self._disk, size_bytes, 0)
+            probe_space(self._disk, size_bytes)
         except OSError:
             return False
+        return True
+
+    @property
+    def awaits_snapshot(self) -> bool:
+        """Whether a segment is damaged, and no roll that may make it obsolete is still being sealed."""
+        return self.replica.damage is not None and len(self.replica.writer.unsealed) == 1
 
     # fault point: metadata.trim
     def _trim(self) -> None:
@@ -236,4 +269,7 @@ class MetadataLog(RangeGroup):
                 self._snapshot_ends = [end for end in self._snapshot_ends if end >= first]
                 self.replica.partition(0).advance_log_start(segment.indexes[0].start_offset)
                 self.deleter.drop()
+                damage = self.replica.damage
+                if damage is not None and all(one.path != damage.path for one in self.replica.segments):
+                    self.replica.damage = None
                 return

@@ -45,6 +45,8 @@ class RangeGroup:
         self._loads: dict[int, int] = {}
         """By first index: how often entries that a follower needs were loaded from the device without being read."""
         self._loading: set[int] = set()
+        self._readable_from = 0
+        """The index after the last sealed segment whose entries could not be read for a follower."""
 
     def join(
         self,
@@ -76,7 +78,7 @@ class RangeGroup:
 
     @property
     def first_index(self) -> int:
-        return self.replica.first_index
+        return max(self.replica.first_index, self._readable_from)
 
     @property
     def last_index(self) -> int:
@@ -96,10 +98,23 @@ class RangeGroup:
             self._load(cold, first)
             return ()
         except CorruptLog as damage:
-            raise OSError(errno.EBADMSG, str(damage)) from damage
+            self._skip_segment(damage)
+            return ()
         if self._loads:
             self._loads.pop(first, None)
         return [Entry(one.term, one.index, Kind(one.kind), one.payload) for one in found]
+
+    def _skip_segment(self, damage: CorruptLog) -> None:
+        """Take a damaged segment out of the Raft log. A follower then needs a snapshot, which any peer can provide.
+
+        Raises:
+            OSError: EBADMSG if the segment is not sealed, so that no snapshot has its entries.
+        """
+        segment = next(one for one in self.replica.segments if one.path == damage.path)
+        if segment.state != "SEALED":
+            raise OSError(errno.EBADMSG, str(damage)) from damage
+        self._readable_from = segment.numbering.last_index + 1
+        self.replica.mark_damaged(damage)
 
     def _load(self, cold: ColdRead, first: int) -> None:
         def loaded() -> None:
@@ -163,7 +178,7 @@ class RangeGroup:
 
     def replaced(self, replica: RangeReplica) -> None:
         """Switch to the replica that a snapshot installation has opened. The old one is closed already."""
-        self.replica = replica
+        self.replica, self._readable_from = replica, 0
         replica.follow(self._reported_term)
 
 

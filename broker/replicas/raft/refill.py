@@ -1,7 +1,7 @@
 """Refills a replica with sealed segments from its peers. Raft then sends it the entries that follow them.
 
 Every replica that Raft's appends cannot bring up to date gets its files here: one that is behind its leader's log
-start, a damaged one, and the child of a split or merge whose parents are not on this node. A copy is flushed and
+start, and the child of a split or merge whose parents are not on this node. A copy is flushed and
 verified before it replaces anything. Any replica can be the source, because sealed segments hold only committed
 entries. See docs/raft.md, "Refilling a replica".
 """

@@ -304,6 +304,19 @@ def test_a_lost_range_is_rebuilt_from_a_backup_and_its_open_transaction_cannot_c
     assert site.contents() == [{0: b"healthy"}, {0: b"saved"}]
 
 
+def test_records_that_were_deleted_after_the_backup_do_not_return_with_a_lost_range() -> None:
+    """The log start is in the metadata, so it outlives all replicas of the range."""
+    site = Site(3, repair_damaged_replicas=True)
+    site.create("t", assignment=[[2]])
+    for value in (b"deleted", b"kept"):
+        site.put(0, value)
+    site.back_up()
+    site.delete_records(0, 1)
+    lose_disk(site, 2)
+    site.sealog("restore", "-y", "--lost-ranges", "t")
+    assert site.contents() == [{1: b"kept"}]
+
+
 def test_the_range_of_a_node_that_stays_down_is_rebuilt_on_another() -> None:
     site = old_site(3, replicas=[2])
     site.cluster.cut_power(2)

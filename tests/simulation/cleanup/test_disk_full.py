@@ -6,11 +6,14 @@ import errno
 
 import pytest
 
+from broker.replicas.raft.metadata_log import PREALLOCATE_BYTES
 from broker.replicas.retention.cleanup import HURRIED_INTERVAL_MS
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import topic_replicas
+from tests.support.sim.deployment import send_produce
 from tests.support.sim.disk import TOTAL_BYTES
 from tests.support.sim.node import batch
+from txn.store import Put
 from wire.errors import ErrorCode
 
 RESERVE_BYTES = 256 << 20
@@ -172,3 +175,42 @@ def test_a_full_follower_frees_its_disk_although_it_takes_no_entries() -> None:
     world.delete_records(0, 1)
     world.cluster.run_until(lambda: not world.disk(full).exists(oldest), max_ms=5_000)
     assert replica.last_index == last_index
+
+
+@pytest.mark.parametrize("acks", [-1, 1])
+def test_full_followers_free_their_disks_although_their_range_can_commit_nothing(acks: int) -> None:
+    """As an entry of the range, the log start would wait for the space that only it can free."""
+    world = World(3)
+    world.create_topic({})
+    for value in (b"oldest", b"older"):
+        world.write(0, (b"k", value))
+        world.seal()
+    leader = world.leaders("t")[0]
+    replica = world.partitions(leader)[0].log
+    for node in set(world.nodes) - {leader}:
+        fill_disk(world, node, "statvfs")
+    committed = replica.commit_index
+    send_produce(world.client(leader), "t", batch(LARGE), acks=acks)
+    world.advance(100)
+    world.delete_records(0, 1)
+    world.advance(500)
+    assert not world.is_on_disk(b"oldest")
+    assert replica.commit_index == committed < replica.last_index
+
+
+@pytest.mark.parametrize("needs", ["a new segment", "a longer segment"])
+def test_a_follower_without_room_for_the_metadata_keeps_running_and_catches_up(needs: str) -> None:
+    world = World(3)
+    full = (world.controller + 1) % 3
+    leader, follower = (world.node(node).metadata for node in (world.controller, full))
+    fill_disk(world, full, "quota")
+    if needs == "a new segment":
+        leader.snapshot()
+    else:
+        for _ in range(20):
+            leader.store.apply([Put("/filler", bytes(PREALLOCATE_BYTES // 16))])
+    world.advance(1_000)
+    assert follower.log.last_index < leader.log.replica.commit_index
+    assert world.node(full).replica_manager.disk_guard.is_full
+    free_disk(world, full)
+    world.cluster.run_until(lambda: follower.log.last_index == leader.log.last_index, max_ms=5_000)

@@ -9,7 +9,9 @@ import pytest
 
 from broker.coordinator.trimming import Trimmer
 from broker.metadata.fatal import Fatal
+from broker.monitoring.problems import Kind
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
+from raftish.tasks import Task
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import (
@@ -63,7 +65,10 @@ def stop_flip_start(world: World, node: int, text: bytes) -> None:
 def assert_repaired(world: World, expected: list) -> None:
     world.cluster.run_until(
         lambda: all(
-            (one := replica_of(world, node)).damage is None and not one.has_failed for node in world.nodes
+            (one := replica_of(world, node)).damage is None
+            and not one.has_failed
+            and not world.node(node).rebuilds.groups
+            for node in world.nodes
         )
     )
     world.advance(1_000)
@@ -251,7 +256,7 @@ def test_the_scrubber_finds_damage_that_nobody_reads_even_on_two_nodes() -> None
     world = cluster(scrub_bytes_per_second=1 << 20)
     for node, text in ((0, b"value-01"), (1, b"value-02")):
         flip(world, node, text, world.paths(node))
-    world.cluster.run_until(lambda: replica_of(world, 0).damage and replica_of(world, 1).damage)
+    world.cluster.run_until(lambda: all(world.node(node).rebuilds.recent_repair for node in (0, 1)))
     assert_repaired(world, RECORDS)
 
 
@@ -314,13 +319,76 @@ def test_a_failed_rebuild_does_not_rejoin_without_its_damaged_last_entry() -> No
     assert_repaired(world, RECORDS)
 
 
-@pytest.mark.parametrize("after_ms", [0, 4, 8, 12, 16])
-def test_a_power_cut_during_the_copy(after_ms: int) -> None:
+def test_a_rebuild_copies_from_a_follower_if_the_leader_turns_out_to_be_damaged_too() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    flip(world, leader, b"value-01", world.paths(leader))
+    stop_flip_start(world, (leader + 1) % 3, b"value-05")
+    world.cluster.run_until(lambda: world.node(leader).rebuilds.recent_repair, max_ms=10_000)
+    assert_repaired(world, RECORDS)
+
+
+def test_an_emptied_replica_helps_to_replace_a_leader_that_fails_for_good() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    node = (leader + 1) % 3
+    stop_flip_start(world, node, b"value-05")
+    world.cluster.run_until(lambda: world.node(node).rebuilds.groups)
+    world.cluster.cut_power(leader)
+    world.nodes.remove(leader)
+    world.cluster.run_until(lambda: world.node(node).rebuilds.recent_repair, max_ms=10_000)
+    assert world.read(0) == RECORDS
+
+
+def test_one_of_five_replicas_is_repaired_while_another_is_down() -> None:
+    world = World(5, repair_damaged_replicas=True)
+    world.create_topic({}, name="other")
+    world.create_topic({})
+    world.write(0, *RECORDS)
+    node, down = [one for one in world.nodes if one != world.leaders("t")[0]][:2]
+    world.cluster.cut_power(down)
+    world.nodes.remove(down)
+    stop_flip_start(world, node, b"SEALOGSG")
+    world.cluster.run_until(lambda: world.node(node).rebuilds.recent_repair, max_ms=10_000)
+    assert world.read(0) == RECORDS
+
+
+def test_two_replicas_that_start_over_at_the_same_time_both_keep_their_files() -> None:
+    world = cluster()
+    attempts = []
+    for node in (0, 1):
+        world.node(node).replica_manager.take_offline(replica_of(world, node))
+        attempts.append(Task(world.node(node).rebuilds.start_over(replica_of(world, node))))
+    world.cluster.run_until(lambda: all(one.is_done for one in attempts))
+    assert [one.result() for one in attempts] == [False, False]
+
+
+@pytest.mark.parametrize(("size", "role"), [(1, 0), (3, 0), (3, 1)], ids=["single", "controller", "follower"])
+def test_the_scrubber_finds_damaged_metadata_and_a_snapshot_replaces_it(size: int, role: int) -> None:
+    world = World(size, repair_damaged_replicas=True, scrub_bytes_per_second=1 << 20)
+    world.create_topic({})
+    world.write(0, *RECORDS)
+    world.node(world.controller).metadata.snapshot()
+    world.advance(200)
+    node = (world.controller + role) % size
+    member = world.node(node)
+    path = member.metadata.log.replica.segments[0].path
+    flip(world, node, b"/topic/t", [path])
+    world.scheduler.run_until(lambda: member.metadata.log.replica.damage, max_ms=15_000)
+    assert [one.kind for one in member._probe.faults()] == [Kind.REPLICA_DAMAGED]
+    world.scheduler.run_until(lambda: member.rebuilds.recent_repair, max_ms=10_000)
+    assert not world.disk(node).exists(path)
+    world.restart()
+    assert world.read(0) == RECORDS
+    assert world.node(node).rebuilds.recent_repair is None
+
+
+@pytest.mark.parametrize("after_ms", [0, 2, 4, 210, 300])
+def test_a_power_cut_during_the_rebuild(after_ms: int) -> None:
     world = cluster()
     node = (world.leaders("t")[0] + 1) % 3
-    folder = world.directories(node)[0]
     stop_flip_start(world, node, b"value-05")
-    world.cluster.run_until(lambda: any(name.endswith(".seg.tmp") for name in world.disk(node).list(folder)))
+    world.cluster.run_until(lambda: world.node(node).rebuilds.groups)
     world.advance(after_ms)
     world.cluster.cut_power(node)
     world.cluster.start(node)
@@ -344,9 +412,10 @@ def test_no_acknowledged_record_is_lost_when_damage_meets_other_faults(seed: int
     for step in range(120):
         writer.step()
         hosted = nodes.members[bad].replica_manager.hosted.get(group) if bad in nodes.members else None
-        if step % 10 == 0 and hosted is not None and hosted.replica is not None:
+        segments = hosted.replica.segments if hosted is not None and hosted.replica is not None else ()
+        if step % 10 == 0 and (sealed := [one for one in segments if one.state == "SEALED"]):
             # Damage at the very end of the log cannot be told from a torn write, so only sealed segments are hit.
-            segment = rng.choice([one for one in hosted.replica.segments if one.state == "SEALED"])
+            segment = rng.choice(sealed)
             position = rng.randrange(segment.end)
             byte = nodes.disks[bad].content(segment.path)[position]
             nodes.disks[bad].overwrite(segment.path, position, bytes([byte ^ 0x10]))

@@ -50,7 +50,7 @@ def damage_restore_and_wipe_a_node(folder):
             file.seek(file.read().index(b"xxxx"))
             file.write(b"y")
         brokers.launch(victim)
-        wait_until(lambda: "has been rebuilt from its peers" in brokers.log(victim), "nothing was rebuilt")
+        wait_until(lambda: "waiting for a rebuild any more" in brokers.log(victim), "nothing was rebuilt")
         assert brokers.log(victim).count("on this node is damaged") == 1
 
         for cause in ("is an older copy", "with another data directory"):
