@@ -15,7 +15,7 @@ from concurrent.futures import ProcessPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
 
-from tests.simulation.engine.modes import MODES, Case
+from tests.simulation.engine.modes import MODES, SIZES, Case
 from tests.simulation.engine.mutants import MUTANTS, planted
 from tests.simulation.engine.plan import Plan
 from tests.simulation.engine.shrink import shrink
@@ -27,12 +27,12 @@ PROGRESS_S = 10.0
 def run_cases(cases: list[Case], jobs: int) -> Generator[Result, None, None]:
     """Yield the results in order. A worker that dies raises BrokenProcessPool."""
     if jobs == 1:
-        yield from map(Case.run, cases)
+        yield from map(Case.outcome, cases)
         return
     context = multiprocessing.get_context("fork")
     pool = ProcessPoolExecutor(jobs, context, signal.signal, (signal.SIGINT, signal.SIG_IGN))
     try:
-        yield from pool.map(Case.run, cases)
+        yield from pool.map(Case.outcome, cases)
     finally:
         for worker in multiprocessing.active_children():
             worker.kill()
@@ -46,8 +46,10 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument(
         "--nodes",
         type=int,
-        choices=(1, 3, 5),
-        help="1 for a single broker, or the size of a cluster (each seed chooses)",
+        nargs="+",
+        choices=SIZES,
+        default=SIZES,
+        help="the sizes among which each seed chooses; 1 is a single broker (all)",
     )
     parser.add_argument("--mode", choices=MODES, help="see docs/internals/testing.md (each seed chooses)")
     parser.add_argument("--jobs", type=int, default=1, help="processes")
@@ -61,7 +63,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--plan", type=Path, help="run a plan from a file, in place of seeds")
     parser.add_argument("--no-shrink", action="store_true")
     options = parser.parse_args()
-    if options.nodes == 1 and options.mode not in (None, "safety"):
+    if set(options.nodes) == {1} and options.mode not in (None, "safety"):
         parser.error(f"--mode {options.mode} needs a cluster")
     return options
 

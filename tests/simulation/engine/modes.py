@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+import traceback
+from collections.abc import Callable, Collection
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -98,6 +99,7 @@ MODES: dict[str, Callable[[int, int], Plan]] = {
     "liveness": draw_liveness,
     "long": draw_long,
 }
+SIZES = (1, 3, 5)
 _MIX = {
     ("safety", 1): 6,
     ("safety", 3): 5,
@@ -119,9 +121,9 @@ class Case(NamedTuple):
     mutant: str | None = None
 
     @classmethod
-    def draw(cls, seed: int, nodes: int | None, mode: str | None, mutant: str | None) -> Case:
-        """Let the seed choose whichever of `nodes` and `mode` is None."""
-        choices = [one for one in _MIX if mode in (None, one[0]) and nodes in (None, one[1])]
+    def draw(cls, seed: int, sizes: Collection[int], mode: str | None, mutant: str | None) -> Case:
+        """Let the seed choose the number of nodes among `sizes`, and the mode if that is None."""
+        choices = [one for one in _MIX if mode in (None, one[0]) and one[1] in sizes]
         ((mode, nodes),) = random.Random(f"{seed}/mode").choices(choices, [_MIX[one] for one in choices])
         return cls(seed, nodes, mode, mutant)
 
@@ -137,3 +139,10 @@ class Case(NamedTuple):
     def run(self) -> Result:
         with planted(self.mutant):
             return simulate(self.plan())
+
+    def outcome(self) -> Result:
+        """Like `run`, but an exception in a client or a checker fails this seed instead of the whole campaign."""
+        try:
+            return self.run()
+        except Exception as error:  # noqa: BLE001 - reported as the seed's failure
+            return Result(self.seed, traceback.format_exception(error)[-4:], trace="none", virtual_ms=0)
