@@ -69,6 +69,5 @@ def test_each_run_of_the_documented_command_continues_after_the_previous_one(
     own_broker: BrokerProcess, tmp_path: Path
 ) -> None:
     command = [str(SPARK_HOME / "bin" / "spark-pipelines"), "run"]
-    command += ["--conf", "spark.sql.catalogImplementation=hive"]
     variables = {"PYSPARK_DRIVER_PYTHON": sys.executable, "SPARK_HOME": str(SPARK_HOME)}
-    check_runs(2, command, own_broker.address, tmp_path, **variables)
+    check_runs(2, command, own_broker.address, tmp_path, SPARK_CONF_DIR="conf", **variables)
