@@ -86,6 +86,7 @@ class Reconciler:
             self._scheduler.now_ms(),
         )
 
+    # fault point: reconciler.pass
     def _pass(self) -> None:
         if not self._store.takes():
             self._retries.wake()

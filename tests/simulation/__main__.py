@@ -109,8 +109,8 @@ def main() -> int:
 
 def report(case: Case, result: Result) -> None:
     print(f"seed {result.seed} (trace {result.trace}):")
-    for violation in result.violations[:10]:
-        print(f"    {violation[:400]}")
+    for violation in list(dict.fromkeys(result.violations))[:10]:
+        print(f"    {violation[:1_500]}")
     print(f"  again: {case.command}", flush=True)
 
 

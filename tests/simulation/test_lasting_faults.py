@@ -10,8 +10,10 @@ import pytest
 
 from broker.replicas.raft.peer_links import PeerLinks
 from storage.io.stall_detector import StallDetector
+from tests.simulation.detection import must_be_found
 from tests.simulation.engine import simulation
 from tests.simulation.engine.modes import Case
+from tests.simulation.engine.mutants import NEED_LONG_MODE, planted
 from tests.simulation.engine.plan import FOREVER_MS, Fault, Plan
 from tests.simulation.engine.simulation import Run
 from tests.simulation.engine.world import quiet_logging
@@ -128,3 +130,12 @@ def test_no_seed_finds_a_violation(mode: str, seeds: int) -> None:
     for seed in range(seeds):
         case = Case(seed, 3, mode)
         assert not case.run().violations, case.command
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", NEED_LONG_MODE)
+def test_long_seeds_find_a_planted_fault(name: str) -> None:
+    def run_seed(seed: int) -> None:
+        assert not (violations := Case(seed, 3, "long").run().violations), violations
+
+    must_be_found(run_seed, lambda: planted(name), 0, 100)

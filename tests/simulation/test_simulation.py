@@ -12,7 +12,7 @@ import pytest
 
 from tests.simulation.actors.actor import decode
 from tests.simulation.detection import must_be_found
-from tests.simulation.engine.mutants import MUTANTS, planted
+from tests.simulation.engine.mutants import MUTANTS, NEED_LONG_MODE, planted
 from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
 from tests.simulation.engine.profiles import blackout, cuts_during_commits, lost_responses
 from tests.simulation.engine.shrink import shrink
@@ -108,7 +108,7 @@ def test_the_seeds_cover_every_fault_and_client_behaviour() -> None:
         seed += 1
 
 
-@pytest.mark.parametrize("name", MUTANTS)
+@pytest.mark.parametrize("name", [name for name in MUTANTS if name not in NEED_LONG_MODE])
 def test_a_planted_fault_is_found(name: str) -> None:
     def run(seed: int) -> None:
         result = simulate(PROFILES.get(name, draw_plan)(seed))

@@ -165,16 +165,19 @@ class Maintenance(Operator):
     Every range keeps two replicas, and one node at a time is without its data, so nothing may be lost.
     """
 
-    STEPS = ("wipe", "move", "move", "replicate", "replicate", "restart_all")
+    STEPS = ("wipe", "wipe", "move", "move", "replicate", "replicate", "restart_all")
+    STEPS_DURING_A_REBUILD = ("restart_all", "restart_all", "move", "replicate")
 
     async def operate(self) -> None:
         await self.await_status(_is_stable, "the cluster does not start")
         while not self.over:
-            step = self.random.choice(self.STEPS)
-            with contextlib.suppress(Gone):
-                if await getattr(self, f"_{step}")():
-                    self.world.count(f"maintenance: {step}")
+            await self._take(self.random.choice(self.STEPS))
             await self.pause(self.options["every_ms"] * self.random.choice((0.02, 0.2, 1, 2)))
+
+    async def _take(self, step: str) -> None:
+        with contextlib.suppress(Gone):
+            if await getattr(self, f"_{step}")():
+                self.world.count(f"maintenance: {step}")
 
     async def _wipe(self) -> bool:
         nodes = self.world.cluster_nodes()
@@ -183,13 +186,29 @@ class Maintenance(Operator):
         machine = self.random.choice(nodes)
         self.say(f"wipes {machine.name}")
         machine.wipe()
+        if self.random.random() < 0.7:
+            await self._disturb_rebuild(machine)
         return True
+
+    async def _disturb_rebuild(self, machine: ClusterMachine) -> None:
+        """Take a step while the node copies its ranges. A random pause would miss that short time."""
+
+        def copies_ranges() -> bool:
+            if not machine.serving or machine.member.rebuilds.awaits_metadata:
+                return False
+            return bool(machine.member.rebuilds.groups)
+
+        await self.until(lambda: copies_ranges() or machine.is_healthy, f"{machine.name} is not rebuilt", 2)
+        await self.pause(self.random.choice((1, 10, 100)))
+        if copies_ranges():
+            self.world.count("maintenance steps during a rebuild")
+            await self._take(self.random.choice(self.STEPS_DURING_A_REBUILD))
 
     async def _restart_all(self) -> bool:
         nodes = self.world.cluster_nodes()
         late = self.random.choice(nodes)
         self.say(f"restarts all nodes, {late.name} late")
-        late.down_until_ms = self.world.loop.now_ms + self.random.choice((0, 5_000))
+        late.down_until_ms = self.world.loop.now_ms + self.random.choice((0, 5_000, 5_000))
         for machine in nodes:
             machine.die(self.random.choice(("kill", "power")))
         return True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from typing import Any
 
 from tests.support.fault_points import fault_point
@@ -231,6 +232,30 @@ def _offsets_of_aborted() -> list[Change]:
     return [(PendingOffsets, "resolve", anyway)]
 
 
+def _only_intact_replica_removed() -> list[Change]:
+    """The controller removes a down node's replica, although the range's other replica is still being rebuilt."""
+    from broker.controller.reconciler import Reconciler
+    from broker.metadata.next_step import Step
+
+    where, what = fault_point("reconciler.pass")
+    run_pass = getattr(where, what)
+
+    def hasty(self: Reconciler) -> None:
+        run_pass(self)
+        state = self._state()
+        for group, record in list(state.ranges.items()):
+            live = tuple(filter(state.is_live, record.replicas))
+            down = tuple(node for node in record.replicas if node not in live)
+            if (
+                len(live) == len(down) == 1
+                and group in state.nodes[live[0]].damaged_groups
+                and self._store.takes()
+            ):
+                self.apply(Step("removing a replica", {group: replace(record, replicas=live, left=down)}))
+
+    return [(where, what, hasty)]
+
+
 MUTANTS: dict[str, Callable[[], list[Change]]] = {
     "acknowledge-before-flush": _acknowledge_before_flush,
     "commit-without-votes": _commit_without_votes,
@@ -251,7 +276,10 @@ MUTANTS: dict[str, Callable[[], list[Change]]] = {
     "group-commit-with-a-loser": _group_commit_with_a_loser,
     "partitions-shown-one-by-one": _partitions_shown_one_by_one,
     "offsets-of-aborted": _offsets_of_aborted,
+    "only-intact-replica-removed": _only_intact_replica_removed,
 }
+NEED_LONG_MODE = ("only-intact-replica-removed",)
+"""The seeds of a single broker find all others."""
 
 
 @contextlib.contextmanager
