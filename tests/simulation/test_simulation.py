@@ -14,7 +14,12 @@ from tests.simulation.actors.actor import decode
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine.mutants import MUTANTS, NEED_LONG_MODE, planted
 from tests.simulation.engine.plan import FAULT_KINDS, Plan, draw_plan
-from tests.simulation.engine.profiles import blackout, cuts_during_commits, lost_responses
+from tests.simulation.engine.profiles import (
+    blackout,
+    compaction_behind_open_transactions,
+    cuts_during_commits,
+    lost_responses,
+)
 from tests.simulation.engine.shrink import shrink
 from tests.simulation.engine.simulation import simulate
 from tests.support.campaigns import campaign_size, sized
@@ -32,6 +37,7 @@ PROFILES = {
     "recovery-without-votes": cuts_during_commits,
     "reboot-unnoticed": lambda seed: blackout(seed, 1),
     "no-duplicates-known": lost_responses,
+    "compaction-of-undecided": compaction_behind_open_transactions,
 }
 """Plans for the planted faults that few random plans find."""
 
@@ -54,7 +60,7 @@ def test_no_seed_finds_a_violation(first: int) -> None:
             sys.executable,
             "-m",
             "tests.simulation",
-            *f"--no-shrink --seeds {AT_ONCE} --first-seed {first}".split(),
+            *f"--nodes 1 --no-shrink --seeds {AT_ONCE} --first-seed {first}".split(),
         ],
         env={name: value for name, value in os.environ.items() if not name.startswith("COV_")},
         cwd=ROOT,

@@ -42,6 +42,25 @@ def lost_responses(seed: int) -> Plan:
     )
 
 
+def compaction_behind_open_transactions(seed: int) -> Plan:
+    """A single broker seals and compacts segments while slow transactions overwrite their keys."""
+    plan = draw_plan(seed)
+    writer = {"topic": "keys", "keyed": True, "every_ms": 5, "think_ms": 100, "zombies": 0.0}
+    return replace(
+        plan,
+        duration_ms=1_000,
+        flush_ms=0.5,
+        settings=plan.settings | {"compaction_interval_ms": 50, "flush_linger_ms": 5},
+        topics={"keys": (1, {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"})},
+        actors=(
+            *(ActorSpec("writer", f"w{number}", writer | {"v2": number == 0}) for number in range(3)),
+            ActorSpec("layout", "seals", {"topics": ["keys"], "every_ms": 30}),
+        ),
+        faults=(),
+        damage=False,
+    )
+
+
 def blackout(seed: int, nodes: int, later_faults: Iterable[str] = ()) -> Plan:
     """All nodes lose power while slow producers have open transactions with unflushed writes.
 

@@ -31,6 +31,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 from tests.simulation.cluster.harness.sim_transactors import check as check_transactions
 from tests.simulation.cluster.mutants.reshape_mutants import (
     MUTANTS,
+    begins_in_the_first_term,
     forgets_parents_before_all_have_the_children,
 )
 from tests.simulation.cluster.test_retention import live_with_retention
@@ -277,6 +278,22 @@ def test_retention_works_during_splits_and_merges_under_faults(first):
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_planted_fault_is_detected(mutant):
     must_be_found(split_and_merge_under_faults, mutant, *MUTANTS[mutant])
+
+
+def test_planted_decrease_of_the_leader_epoch_is_detected():
+    def split_after_an_election(seed):
+        cluster = SimRanges(seed)
+        cluster.create_topic("t", 6)
+        for _ in range(2):
+            cluster.whole()
+            cluster.cut_power(cluster.leader("t", 0)[0])
+            cluster.heal()
+        writer = Writer(cluster, "t", 0)
+        assert any(writer.step() for _ in range(100))
+        assert layout(cluster, "split", "t", at=(1,)).changed
+        check_epochs(cluster, "t")
+
+    split_after_an_election(must_be_found(split_after_an_election, begins_in_the_first_term, 0, 1))
 
 
 def split_while_new_replicas_are_slow_to_open(seed):

@@ -116,7 +116,6 @@ MUTANTS = {
     commit_skips_a_successor: (0, 40),
     forgets_outcomes_of_inherited_segments: (0, 40),
     inherits_no_unresolved_transactions: (1, 40),
-    begins_in_the_first_term: (0, 30),
     lists_ancestors_out_of_order: (0, 30),
 }
 """For each fault: the first seed to try, and the number of seeds within which it must be detected."""
