@@ -17,6 +17,15 @@ from tests.simulation.model.scenarios import LARGER, SCENARIOS
 from tests.simulation.model.world import Scenario
 from tests.support.campaigns import sized
 
+SOAK_ONLY = {
+    "abort-v2",
+    *(
+        f"{name}-v1"
+        for name in ("two-failures", "join-again", "single-broker", "split", "merge", "local-offsets")
+    ),
+}
+"""The default run explores these scenarios with the other version of transactions."""
+
 
 def exhaust(scenario: Scenario) -> None:
     explored = explore(scenario)
@@ -25,7 +34,9 @@ def exhaust(scenario: Scenario) -> None:
     assert explored.is_exhausted
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.soak if name in SOAK_ONLY else ()) for name in SCENARIOS]
+)
 def test_every_state_keeps_the_invariants(name: str) -> None:
     exhaust(SCENARIOS[name])
 

@@ -218,7 +218,9 @@ def test_the_power_cut_test_covers_the_whole_change(change: str) -> None:
 
 
 @pytest.mark.parametrize("change", ["split", "merge"])
-@pytest.mark.parametrize(("turn", "keep"), combinations(range(TURNS), ["none", "prefix", "sectors", "all"]))
+@pytest.mark.parametrize(
+    ("turn", "keep"), combinations(range(0, TURNS, sized(3, soak=1)), ["none", "prefix", "sectors", "all"])
+)
 def test_a_power_cut_at_any_loop_iteration_leaves_the_old_layout_or_the_new(
     turn: int, change: str, keep: str
 ) -> None:

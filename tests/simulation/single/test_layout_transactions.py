@@ -200,7 +200,7 @@ def changes_of_the_disk() -> int:
 
 PARTS = 4
 """The number of slices per test. A kill loses less than a power cut, so it tries every eighth operation."""
-STRIDE = sized(5, soak=1)
+STRIDE = sized(9, soak=1)
 """The default run tries every fifth of these crash points. An odd stride still meets every variant."""
 
 

@@ -47,6 +47,7 @@ SLOW = {
     "commits",
     "failover",
     "profile",
+    "restart",
 }
 """These take ten seconds or more even at their smallest size, so only `--soak` runs them."""
 

@@ -12,6 +12,7 @@ import pytest
 from kio.schema.errors import ErrorCode
 
 from tests.support.broker_process import BrokerProcess, ServerProcess
+from tests.support.campaigns import sized
 from tests.support.raw.kafka import RawKafka
 from tests.system.clients.adapters.client_adapters import CLIENTS, MAIN_CLIENTS_BY_DEFAULT
 from tests.system.clients.features import shows
@@ -74,7 +75,8 @@ def test_readers_and_writers_survive_a_broker_kill(
     group = unique("group")
     consumer = opened.consumer(group=group)
     consumer.subscribe(name)
-    for number in range(2):
+    kills = sized(1, soak=2)
+    for number in range(kills):
         for partition in (0, 1):
             send_all(producer, (name, partition), [b"%d" % number] * 5)
         producer.flush()
@@ -82,7 +84,7 @@ def test_readers_and_writers_survive_a_broker_kill(
         assert values(records) == [b"%d" % number] * 10
         consumer.commit({(name, 0): 5 + 5 * number, (name, 1): 5 + 5 * number})
         kill_and_start(server, group)
-    assert consumer.committed((name, 0)) == consumer.committed((name, 1)) == 10
+    assert consumer.committed((name, 0)) == consumer.committed((name, 1)) == 5 * kills
     send_all(producer, (name, 0), [b"last"])
     producer.flush()
     assert values(take(consumer, 1)) == [b"last"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 
+import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
@@ -93,6 +94,7 @@ def through_the_death_of_leaders(folder):
         assert sorted(partition.replicas) == [0, 1, 2]
 
 
+@pytest.mark.soak  # By default, test_cluster_faults.py covers these faults.
 def test_nothing_acknowledged_is_lost_and_nothing_aborted_seen_when_leaders_are_killed(tmp_path):
     isolated(through_the_death_of_leaders, tmp_path)
 

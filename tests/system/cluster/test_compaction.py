@@ -161,6 +161,7 @@ def are_well(brokers, folder):
             assert {"segment", "batch", "entry"} <= kinds
 
 
+@pytest.mark.soak  # By default, a simulated cluster covers this.
 def test_compaction_keeps_the_last_values_on_three_nodes(tmp_path):
     isolated(through_compaction, tmp_path)
 

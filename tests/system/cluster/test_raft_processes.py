@@ -9,6 +9,8 @@ import random
 import signal
 import sys
 
+import pytest
+
 from tests.support.broker_process import CHECKOUT, free_port
 
 NODES = (1, 2, 3)
@@ -148,6 +150,7 @@ async def read_all(cluster, group):
     return await cluster.when(read, "a read")
 
 
+@pytest.mark.soak  # By default, test_cluster_faults.py covers these faults.
 def test_nothing_acknowledged_is_lost_when_processes_are_killed_and_stopped(tmp_path):
     logs, acknowledged = asyncio.run(run(tmp_path))
     for texts, told in zip(logs, acknowledged, strict=True):

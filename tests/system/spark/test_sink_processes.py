@@ -87,8 +87,9 @@ def source_and_target(topics: Topics) -> tuple[str, str]:
 
 @pytest.mark.parametrize(
     ("fault", "visible"),
-    [pytest.param("kill-driver-before-commit", 0, marks=pytest.mark.soak), ("kill-driver-after-commit", 100)],
+    [("kill-driver-before-commit", 0), ("kill-driver-after-commit", 100)],
 )
+@pytest.mark.soak  # By default, test_pipeline.py kills a driver, and test_sink.py replays a batch.
 def test_a_driver_killed_during_a_commit_is_restarted_with_another_number_of_tasks(
     fault: str,
     visible: int,

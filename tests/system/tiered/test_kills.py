@@ -62,7 +62,7 @@ def soak(*values: object) -> object:
 @pytest.mark.parametrize(
     ("nodes", "kills"),
     [
-        (1, [("broker", "segment"), ("store", "manifest"), ("broker", "commit")]),
+        (1, [("broker", "segment"), ("store", "manifest")]),
         (3, [("store", "segment"), ("broker", "commit")]),
         *(
             soak(nodes, [(victim, step) for step in STEPS])

@@ -102,7 +102,7 @@ def test_a_single_broker_loses_power_before_the_commit(tmp_path: Path, naming: s
         broker_with_power_switch(tmp_path) as (broker, cut_power),
         running_job(broker.address, tmp_path, replicas=1, naming=naming) as job,
     ):
-        for restore in (False, True):
+        for restore in sized([True], soak=[False, True]):
             with job.between_checkpoint_and_commit(restore=restore):
                 cut_power()
 

@@ -201,6 +201,7 @@ def members(server: ServerProcess, group: str) -> tuple[str, set[str]]:
 
 
 @shows("exactly-once loop", client=STREAMS)
+@pytest.mark.soak  # By default, the scenarios of the Java client cover fencing.
 def test_a_zombie_instance_adds_nothing_after_its_tasks_were_reassigned(
     server: ServerProcess, stream: Stream, app: Callable[[str], CountWords]
 ) -> None:

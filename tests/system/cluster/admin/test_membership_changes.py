@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 
+import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -170,5 +171,6 @@ def through_reassignment_drain_and_death(folder):
         assert read_by_kafka_python(brokers) == load.acked
 
 
+@pytest.mark.soak  # By default, a simulated cluster covers this.
 def test_replicas_are_reassigned_drained_and_replace_a_dead_node_under_load(tmp_path):
     isolated(through_reassignment_drain_and_death, tmp_path)

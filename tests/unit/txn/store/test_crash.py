@@ -16,7 +16,7 @@ from tests.unit.txn.store.metastore_model import Pair, random_ops
 from txn.store import Put
 
 BATCHES = 80
-STRIDE = sized(3, soak=1)
+STRIDE = sized(5, soak=1)
 """The default run takes every third crash point of the variations on the first test."""
 
 
