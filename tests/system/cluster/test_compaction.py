@@ -179,7 +179,7 @@ def rewritten_before(brokers, node, *, or_looked_at=False):
         except FileNotFoundError:
             continue  # the range was deleted meanwhile
         group = int(path.parent.name)
-        for number, generation, cleaned_ms, _, _, listed in names:
+        for number, generation, cleaned_ms, *_, listed in names:
             is_done = cleaned_ms is not None if or_looked_at else generation > listed
             if number >> 32 != group and is_done:
                 found.add(group)
