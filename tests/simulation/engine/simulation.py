@@ -113,8 +113,9 @@ class Run:
     def run(self) -> Result:
         world = self.world
         violations: list[str] = []
-        if self.setup() and self._play():
-            violations = self._audit()
+        with world.observing_overdue_aborts():
+            if self.setup() and self._play():
+                violations = self._audit()
         return Result(
             self.plan.seed,
             world.faults_found + violations,

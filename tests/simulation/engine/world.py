@@ -8,6 +8,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
+from unittest.mock import patch
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
 from tests.simulation.engine.loop import Loop, Process
@@ -15,7 +17,9 @@ from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
 from tests.simulation.engine.peers import Peers
 from tests.simulation.engine.plan import Plan
-from tests.simulation.history import Event, ShardHadLoss
+from tests.simulation.history import Event, ShardHadLoss, StoppedWaiting
+from tests.support.fault_points import fault_point
+from txn.transaction import Transaction
 
 
 class Trace:
@@ -123,6 +127,21 @@ class World:
         if loss_term > self._loss_terms[shard]:
             self._loss_terms[shard] = loss_term
             self.note(ShardHadLoss())
+
+    @contextmanager
+    def observing_overdue_aborts(self) -> Iterator[None]:
+        """Add a `StoppedWaiting` event to the history when a coordinator does so after the transaction's deadline."""
+        point = fault_point("commit-protocol.stop-waiting")
+        stop_waiting = point.function
+
+        def observed(protocol: Any, transaction: Transaction) -> None:
+            if transaction.deadline_ms <= protocol._scheduler.now_ms():
+                self.note(StoppedWaiting(transaction.key[0]))
+                self.count("aborts that ended without a participant")
+            stop_waiting(protocol, transaction)
+
+        with patch.object(*point, observed):
+            yield
 
     def _fault_inside(self, what: str) -> None:
         self.faults_found.append(f"{what}: {LAST_ERROR.text}")

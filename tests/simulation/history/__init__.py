@@ -26,6 +26,7 @@ from tests.simulation.history.history_events import (
     Sent,
     ShardHadLoss,
     SnapshotTaken,
+    StoppedWaiting,
     Transaction,
     Unusable,
 )
@@ -56,6 +57,7 @@ __all__ = [
     "Sent",
     "ShardHadLoss",
     "SnapshotTaken",
+    "StoppedWaiting",
     "Transaction",
     "Unusable",
     "Violation",

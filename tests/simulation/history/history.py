@@ -32,6 +32,7 @@ from tests.simulation.history.history_events import (
     Sent,
     ShardHadLoss,
     SnapshotTaken,
+    StoppedWaiting,
     Transaction,
     Unusable,
 )
@@ -87,6 +88,8 @@ class History:
         self.offsets_seen: list[OffsetSeen] = []
         self.snapshots: list[tuple[int, SnapshotTaken]] = []
         self.shard_losses: list[int] = []
+        self.stopped_waiting: list[tuple[int, int]] = []
+        """(event index, producer id)"""
         self.deleted: set[str] = set()
         self.compacted: set[str] = set()
         self.reads: dict[tuple[Partition, bool], FinalRead] = {}
@@ -153,6 +156,8 @@ class History:
                 self.snapshots.append((number, event))
             case ShardHadLoss():
                 self.shard_losses.append(number)
+            case StoppedWaiting():
+                self.stopped_waiting.append((number, event.producer_id))
             case Deleted():
                 self.deleted.add(event.topic)
             case Compacted():

@@ -208,6 +208,13 @@ class Compacted:
 
 
 @dataclass(frozen=True, slots=True)
+class StoppedWaiting:
+    """A coordinator ended this producer's overdue abort without a participant that had not answered (C6)."""
+
+    producer_id: int
+
+
+@dataclass(frozen=True, slots=True)
 class ShardHadLoss:
     """A coordinator shard was loaded after a new Loss entry, so it may have forgotten open transactions (E3)."""
 
@@ -265,4 +272,4 @@ ClientEvent = (
     | Deleted
     | Compacted
 )
-Event = ClientEvent | ShardHadLoss | FinalRead | FinalEnds | FinalOffset
+Event = ClientEvent | ShardHadLoss | StoppedWaiting | FinalRead | FinalEnds | FinalOffset

@@ -26,6 +26,7 @@ from tests.simulation.history import (
     Read,
     Sent,
     ShardHadLoss,
+    StoppedWaiting,
     check,
     violations,
 )
@@ -177,6 +178,21 @@ def test_only_an_abort_across_a_loss_entry_may_leave_an_orphan(end: str, durable
     last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
     is_orphan = (end, durable, loss_at) == ("abort", False, 3)
     assert kinds([*over, held, *last], replicated=True) == ([] if is_orphan else [violations.HELD_BACK])
+
+
+@pytest.mark.parametrize(
+    ("end", "producer_id", "is_allowed"), [("abort", 7, True), ("abort", 8, False), ("commit", 7, False)]
+)
+def test_an_abort_may_hold_back_reads_if_its_coordinator_stopped_waiting(
+    end: str, producer_id: int, is_allowed: bool
+) -> None:
+    over = [
+        replace(one, producer_id=7) if isinstance(one, Sent) else one for one in txn(1, (0, 0, "x"), end=end)
+    ]
+    over.insert(-1, StoppedWaiting(producer_id))
+    held = read(0, 0, end=1, stable=0, begun=len(over))
+    last = final(0, "x") if end == "commit" else final(0, None, hidden={0: "x"})
+    assert kinds([*over, held, *last]) == ([] if is_allowed else [violations.HELD_BACK])
 
 
 def test_lso_stuck_at_a_non_transactional_record() -> None:

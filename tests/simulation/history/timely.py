@@ -286,21 +286,22 @@ def _why_finished(
     txn = history.txns[sent.producer, sent.txn]
     over_at = [txn.ended_at, history.fenced_at(sent.producer, txn.instance)]
     ended_at = min((number for number in over_at if number is not None), default=begun)
-    if ended_at < begun and not _may_be_orphan(history, sent, txn, ended_at):
+    if ended_at < begun and not _abort_may_be_unknown(history, sent, txn, ended_at):
         return HELD_BACK
     return TORN_IN_TIME if seen_at.get((sent.producer, sent.txn), begun) < begun else None
 
 
-def _may_be_orphan(history: History, sent: Sent, txn: Txn, ended_at: int) -> bool:
-    """Return whether the record's transaction was open at a shard's Loss entry, and was then aborted.
+def _abort_may_be_unknown(history: History, sent: Sent, txn: Txn, ended_at: int) -> bool:
+    """Return whether the record's transaction was aborted, and one of the two exceptions of rule C6 applies.
 
-    The coordinator may have forgotten this partition, whose leader then learns of the abort only when it asks (rule C6
-    in docs/design.md, "Reads"). The final checks still require that the last stable offset passes the record.
+    The coordinator may have forgotten this partition at a Loss entry, or has stopped waiting for a participant. See
+    docs/design.md, "Reads". The final checks still require that the last stable offset passes the record.
     """
     if txn.durable or txn.commit_acked or sent.value in history.visible:
         return False
     sent_at, _ = history.sent[sent.value]
-    return any(sent_at < number < ended_at for number in history.shard_losses)
+    overdue = [number for number, producer_id in history.stopped_waiting if producer_id == sent.producer_id]
+    return any(sent_at < number < ended_at for number in (*history.shard_losses, *overdue))
 
 
 def _check_offsets_seen(history: History, found: list[Violation]) -> None:
