@@ -47,7 +47,7 @@ def problems(run: Run, node: int) -> list[str]:
 
 
 def cut(run: Run, ways: list[tuple[int, int]], channel: str) -> None:
-    run.world.peers.cut(ways, FOREVER_MS, holds=False, channel=channel)
+    run.world.block(ways, FOREVER_MS, holds=False, channel=channel)
 
 
 def assert_heals(run: Run) -> None:

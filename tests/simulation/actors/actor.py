@@ -8,10 +8,10 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any, TypeVar
 
 from tests.simulation.engine.links import ClusterLink, Link
-from tests.simulation.engine.loop import Future, Process
 from tests.simulation.engine.network import Gone
 from tests.simulation.engine.world import World
 from tests.simulation.history import Event
+from tests.support.sim.loop import Future, Process
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import BATCH_HEADER_SIZE, TRANSACTIONAL_BIT, check_crc, parse_header

@@ -73,7 +73,7 @@ class BitRot(Operator):
         if group is not None:
             topic = machine.member.replica_manager.hosted[group].record.topic
             self.world.damaged_batches[topic] = float("inf")
-        roll_ms = self.world.loop.now_ms + ROLL_MS
+        roll_ms = self.world.loop.time_ms + ROLL_MS
         last_repair = machine.member.rebuilds.recent_repair
         was_found = False
 
@@ -85,8 +85,8 @@ class BitRot(Operator):
             was_found |= machine.reported_damage is not None or repair not in (None, last_repair)
             if not machine.is_healthy:
                 return False
-            if group is not None and self.world.loop.now_ms >= roll_ms:
-                roll_ms = self.world.loop.now_ms + 3 * ROLL_MS
+            if group is not None and self.world.loop.time_ms >= roll_ms:
+                roll_ms = self.world.loop.time_ms + 3 * ROLL_MS
                 for node in self.world.cluster_nodes():
                     node.process.call_later(0, node.roll, group)
             return not _has_bytes(machine.disk._root, start, damaged)
@@ -98,7 +98,7 @@ class BitRot(Operator):
             timer.cancel()
         machine.damaged_path = None
         if topic is not None:
-            self.world.damaged_batches[topic] = self.world.loop.now_ms
+            self.world.damaged_batches[topic] = self.world.loop.time_ms
         self.say("repaired" if was_found else "the damaged bytes were deleted or overwritten")
         self.world.count(f"rebuilt after damaged {kind}", was_found)
 

@@ -9,9 +9,9 @@ from tests.simulation.actors.actor import OK
 from tests.simulation.actors.readers import read_once
 from tests.simulation.actors.transactions import Failed, Instance, Transactor
 from tests.simulation.engine.final import fetch_offset
-from tests.simulation.engine.loop import Task
 from tests.simulation.engine.network import Gone
 from tests.simulation.history import OffsetSeen
+from tests.support.sim.loop import Task
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

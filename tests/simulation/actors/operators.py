@@ -44,13 +44,13 @@ class Operator(Actor):
     def time_limit(self) -> Callable[[], bool]:
         """Return a function to poll. It returns True once it has been polled for `LIMIT_MS` without faults."""
         loop = self.world.loop
-        since_ms = loop.now_ms
+        since_ms = loop.time_ms
 
         def has_passed() -> bool:
             nonlocal since_ms
             if not self.over:
-                since_ms = loop.now_ms
-            return loop.now_ms - since_ms > LIMIT_MS
+                since_ms = loop.time_ms
+            return loop.time_ms - since_ms > LIMIT_MS
 
         return has_passed
 
@@ -208,7 +208,7 @@ class Maintenance(Operator):
         nodes = self.world.cluster_nodes()
         late = self.random.choice(nodes)
         self.say(f"restarts all nodes, {late.name} late")
-        late.down_until_ms = self.world.loop.now_ms + self.random.choice((0, 5_000, 5_000))
+        late.down_until_ms = self.world.loop.time_ms + self.random.choice((0, 5_000, 5_000))
         for machine in nodes:
             machine.die(self.random.choice(("kill", "power")))
         return True

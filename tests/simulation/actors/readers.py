@@ -124,7 +124,7 @@ async def read_once(
         epochs: Receives the leader epochs of each partition's batches.
     """
     begun = len(actor.world.events)
-    begun_ms = actor.world.loop.now_ms
+    begun_ms = actor.world.loop.time_ms
     ranges_before = actor.world.settled_ranges(topic)
     found: dict[int, Read] = {}
     answer = await link.ask(

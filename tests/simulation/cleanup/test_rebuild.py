@@ -16,11 +16,11 @@ from broker.replicas.raft.loss_record import INTERVAL_MS, LossRecord
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendResponse, PreVoteResponse, VoteRequest, VoteResponse
 from storage.segment.format import HEADER_BLOCK_BYTES
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Writer, values_in, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.campaigns import campaign_size
 from tests.support.peer_messages import peer_message
+from tests.support.sim.world import nothing_is_lost
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

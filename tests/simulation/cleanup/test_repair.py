@@ -13,7 +13,6 @@ from broker.monitoring.problems import Kind
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from raftish.tasks import Task
 from tests.simulation.cleanup.world import World
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import (
     SimRanges,
     Writer,
@@ -25,6 +24,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.support.campaigns import campaign_size
 from tests.support.sim.producer import fetch_one
+from tests.support.sim.world import nothing_is_lost
 from wire.errors import ErrorCode
 
 RECORDS = [(b"k", b"value-%02d" % number) for number in range(8)]

@@ -138,8 +138,6 @@ def test_a_start_that_cannot_even_overwrite_fails_and_loses_nothing(world: World
     with patch.object(SimFile, "_write", side_effect=full), pytest.raises(OSError, match="No space"):
         world.restart()
     if world.is_cluster:
-        for node in world.cluster.lives.keys() - world.cluster.members:
-            world.cluster.lives[node].end()  # The process whose start failed exits.
         world.cluster.heal()
         world.cluster.controller()
     world.restart()

@@ -8,7 +8,6 @@ from unittest.mock import patch
 import pytest
 
 from raftish.core.messages import AppendResponse, TimeoutNow, VoteRequest
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -23,6 +22,7 @@ from tests.simulation.cluster.mutants.txn_mutants import (
     answers_without_a_barrier,
 )
 from tests.support.peer_messages import carried
+from tests.support.sim.world import nothing_is_lost
 from txn.messages import Join, Prepare, Query, Resolve, Scope
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

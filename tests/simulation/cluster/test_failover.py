@@ -11,8 +11,7 @@ from broker.metadata.records import directory
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, TimeoutNow
 from raftish.core.raft import NotNow
-from tests.simulation.cluster.harness.sim_link import RAFT, nothing_is_lost
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_ranges import RAFT, SimRanges
 from tests.simulation.cluster.harness.sim_transactors import (
     ABORT_AFTER,
     PARTITIONS,
@@ -29,6 +28,7 @@ from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
+from tests.support.sim.world import nothing_is_lost
 from txn.records import Deleted
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

@@ -10,7 +10,6 @@ from broker.api.groups import find_coordinator
 from broker.metadata.cluster_view import NO_NODE
 from raftish.core.messages import AppendResponse
 from tests.simulation.actors.actor import fetch_fields
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import (
     SimRanges,
     Writer,
@@ -19,6 +18,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
     write_more,
 )
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, all_seen, led_elsewhere
+from tests.support.sim.world import nothing_is_lost
 from txn.messages import Resolve, Scope
 from wire.apis import ApiKey
 from wire.errors import ErrorCode

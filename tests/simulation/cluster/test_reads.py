@@ -11,7 +11,6 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.transactions.read_barrier import FETCH_WAIT_MS, LIST_OFFSETS_WAIT_MS
 from raftish.core.messages import AppendRequest
 from tests.simulation.actors.actor import fetch_fields
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, values_in
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -21,6 +20,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.support.peer_messages import carried, peer_message
+from tests.support.sim.world import nothing_is_lost
 from txn.core.commit_protocol import CommitProtocol
 from txn.messages import Committed, Prepare, Query, Resolve, Status, Vote
 from wire.apis import ApiKey

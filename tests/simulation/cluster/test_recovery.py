@@ -20,8 +20,7 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.membership import Membership
 from raftish.core.messages import AppendRequest
 from storage.recovery.check import check_directory
-from tests.simulation.cluster.harness.sim_link import RAFT
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
+from tests.simulation.cluster.harness.sim_ranges import RAFT, Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_recovery import (
     NOW_MS,
     come_back,

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from broker.peers.transactions import AbortRequest, Ack
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, all_seen, check, headers
 from tests.simulation.cluster.mutants import txn_mutants
 from tests.simulation.cluster.test_failover import Scene
 from tests.support.peer_messages import carried, peer_message
+from tests.support.sim.world import nothing_is_lost
 from txn.messages import Committed, Join, Joined, Prepare, Resolve, Resolved, Vote
 from txn.participant.participant import JOIN_TIMEOUT_MS, ORPHAN_CHECK_MS
 from wire.apis import ApiKey

@@ -13,14 +13,14 @@ from broker.config.topic_names import SHARDS_TOPIC
 from broker.coordinator import manager
 from broker.groups.consumer.embedded import write_assignment
 from broker.replicas.raft.metadata_group import METADATA_GROUP
-from tests.simulation.cluster.harness.sim_link import RAFT, nothing_is_lost
-from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, led_shards, shard_ranges
+from tests.simulation.cluster.harness.sim_ranges import RAFT, Operator, SimRanges, led_shards, shard_ranges
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, recovery_of
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge, read_committed
 from tests.support.sim.groups import Member
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, produce_fields
 from tests.support.sim.routing import key_in_shard
+from tests.support.sim.world import nothing_is_lost
 from txn import keys
 from txn.core.table import SPARE_SEQS
 from wire.apis import APIS, ApiKey

@@ -13,7 +13,6 @@ import pytest
 from broker.metadata.records import directory
 from broker.replicas.topics import AbsentRange
 from raftish.core.messages import AppendRequest
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_ranges
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -36,6 +35,7 @@ from tests.simulation.cluster.mutants.two_phase_mutants import (
 from tests.simulation.cluster.mutants.txn_mutants import votes_before_prepare_is_committed
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
+from tests.support.sim.world import nothing_is_lost
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 

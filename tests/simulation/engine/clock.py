@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tests.simulation.engine.loop import Process, Timer
+from tests.support.sim.loop import Process, SimTimer
 
 FROZEN = 1e-6
 """The rate of a clock that stands still. It is not zero, so that pending timers keep their order."""
@@ -26,19 +26,19 @@ class DriftingClock:
         self._wall_correction_ms = 0
 
     def monotonic_ms(self) -> int:
-        return int(self._loop.now_ms * self.rate + self._offset_ms)
+        return int(self._loop.time_ms * self.rate + self._offset_ms)
 
     def now_ms(self) -> int:
         return self._process.now_ms() + self._error_ms() + self._wall_correction_ms
 
-    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> Timer:
-        timer = self._loop.later(self._process, delay_ms / self.rate, callback, args)
+    def call_later(self, delay_ms: float, callback: Callable[..., Any], *args: Any) -> SimTimer:
+        timer = self._process.call_later(delay_ms / self.rate, callback, *args)
         timer.clock = self
         return timer
 
     def set_rate(self, rate: float) -> None:
         """Continue from the present reading at a new rate."""
-        self._offset_ms += self._loop.now_ms * (self.rate - rate)
+        self._offset_ms += self._loop.time_ms * (self.rate - rate)
         self._loop.stretch_timers(self, self.rate / rate)
         self.rate = rate
 
@@ -48,4 +48,4 @@ class DriftingClock:
         self._wall_correction_ms = -self._error_ms()
 
     def _error_ms(self) -> int:
-        return self.monotonic_ms() - int(self._loop.now_ms)
+        return self.monotonic_ms() - int(self._loop.time_ms)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -11,15 +11,11 @@ from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import HARD_STATES, METADATA_DIRECTORY, REMOVED, REMOVED_LINE
 from broker.net.forwarding_client import POLL_S
 from raftish.core.config import Config
-from raftish.core.messages import Message
-from raftish.net.codec import decode, encode
-from raftish.net.datagram import Beat
-from tests.simulation.cluster.harness.sim_link import RelayedTo
 from tests.simulation.engine.clock import DriftingClock
-from tests.simulation.engine.loop import Process
 from tests.simulation.engine.machine import FaultyDisk, Machine, Refused
-from tests.simulation.engine.peers import Peers
-from tests.support.sim.process import Peering
+from tests.support.sim.loop import Process
+from tests.support.sim.process import Peering, RelayedTo
+from tests.support.sim.world import Port
 
 RAFT = Config(election_timeout_ms=300, heartbeat_ms=75, retry_ms=150)
 DISK_STALL_MS = 900
@@ -40,16 +36,11 @@ def _observe_shards(member: ClusterNode, on_shard: Callable[[int, int], None]) -
 
 
 class ClusterMachine(Machine):
-    """Also acts as the node's peer transport and request forwarder."""
+    """Also acts as the node's request forwarder."""
 
-    def __init__(
-        self, number: int, peers: Peers, on_shard: Callable[[int, int], None], *args: Any, **named: Any
-    ) -> None:
+    def __init__(self, on_shard: Callable[[int, int], None], *args: Any, **named: Any) -> None:
         super().__init__(*args, **named)
-        self.number = number
-        self._peers = peers
         self._on_shard = on_shard
-        self._known: set[int] = set()
         self.clock = DriftingClock(self.process)
         self.configured_peers: Sequence[int] = ()
         """The nodes in `--peers`."""
@@ -91,7 +82,7 @@ class ClusterMachine(Machine):
 
     def wipe(self) -> None:
         """Crash the node, and have it started with an empty data directory."""
-        self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
+        self.world.disks[self.number] = FaultyDisk(None, flush_delay_ms=self._flush_delay)
         self.die("power")
 
     def start(self) -> None:
@@ -126,7 +117,11 @@ class ClusterMachine(Machine):
         )
         addresses = {number: (self._other(number).name, PEER_PORT) for number in self.configured_peers}
         self._load(
-            self.clock, config, Peering(addresses, self, self, RAFT if self.short_timeouts else Config())
+            self.clock,
+            config,
+            Peering(
+                addresses, Port(self.world, self.number), self, RAFT if self.short_timeouts else Config()
+            ),
         )
         _observe_shards(self.member, self._on_shard)
         self.member.start()
@@ -149,7 +144,7 @@ class ClusterMachine(Machine):
         for group in list(self.member.host.groups):
             if self.random.random() < 0.5:
                 self.member.leaderships.transfer_leadership(
-                    group, self.random.randrange(len(self._peers.machines))
+                    group, self.random.randrange(len(self.world.machines))
                 )
 
     def roll(self, group: int) -> None:
@@ -158,33 +153,8 @@ class ClusterMachine(Machine):
         if replica is not None and replica.leads and not replica.is_retiring:
             replica.roll()
 
-    # -- `broker.replicas.raft.peer_directory.Links`
-
-    def set_peers(self, peers: Mapping[int, object]) -> None:
-        self._known = set(peers)
-
-    def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:
-        if peer in self._known:
-            frames = [encode([one]) for one in messages]
-            self._peers.send((self.number, peer), self._other(peer)._received, frames)
-
-    def send_beats(self, peer: int, incarnation: int, beats: Sequence[Beat]) -> None:
-        if peer in self._known and (there := self._other(peer)).up:
-            self._peers.send(
-                (self.number, peer),
-                there.member.received_beats,
-                self.number,
-                incarnation,
-                beats,
-                stream=False,
-            )
-
-    def _received(self, frames: list[bytes]) -> None:
-        for frame in frames:
-            self.member.received(*decode(frame[4:])[0])
-
     def _other(self, number: int) -> ClusterMachine:
-        machine = self._peers.machines[number]
+        machine = self.world.machines[number]
         assert isinstance(machine, ClusterMachine)
         return machine
 
@@ -206,7 +176,7 @@ class ClusterMachine(Machine):
                 done(answer)
 
         def carry(way: tuple[int, int], arrive: Callable[..., None], *args: Any) -> None:
-            if not self._peers.send(way, arrive, *args):
+            if not self.world.carry(way, arrive, *args):
                 asker.call_later(1000 * POLL_S, end, None)
 
         def arrived() -> None:

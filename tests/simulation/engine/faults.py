@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import errno
+import math
 import random
 import sys
 from collections.abc import Collection
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
-from tests.simulation.engine.loop import Process
 from tests.simulation.engine.machine import Machine, Refused
 from tests.simulation.engine.network import is_delivery
-from tests.simulation.engine.plan import Fault
+from tests.simulation.engine.plan import FOREVER_MS, Fault
 from tests.simulation.engine.world import World
 from tests.simulation.history import EndCalled
+from tests.support.sim.loop import Process
 
 
 class Nemesis:
@@ -35,7 +36,7 @@ class Nemesis:
         self.process.call_later(self.random.choice((1, 10, 200)), self._start_again, machine, machine.process)
 
     def _start_again(self, machine: Machine, died: Process) -> None:
-        if machine.process is died and self.world.loop.now_ms < machine.down_until_ms:
+        if machine.process is died and self.world.loop.time_ms < machine.down_until_ms:
             self.process.call_later(200, self._start_again, machine, died)
         elif machine.process is died:
             self.start(machine)
@@ -85,7 +86,7 @@ class Nemesis:
             elif self.world.is_cluster and machine.disk.has_failed:
                 machine.die("kill")  # a replica whose disk was full stays offline until the next start
         self.world.network.blocked_until.clear()
-        self.world.peers.heal(keep_lasting=bool(minority))
+        self.world.heal_network(keep_from_ms=FOREVER_MS if minority else math.inf)
 
     # -- machines
 
@@ -178,7 +179,7 @@ class Nemesis:
             one.die("power")
 
     async def _down(self, machine: Machine, for_ms: float) -> None:
-        machine.down_until_ms = max(machine.down_until_ms, self.world.loop.now_ms + for_ms)
+        machine.down_until_ms = max(machine.down_until_ms, self.world.loop.time_ms + for_ms)
         self._die(machine, "power", 0)
 
     async def _hung_disk(
@@ -209,8 +210,8 @@ class Nemesis:
     async def _busy(self, machine: Machine, for_ms: float) -> None:
         """Make event-loop iterations slow, so that many events arrive in the same iteration."""
         process, loop = machine.process, self.world.loop
-        until_ms = loop.now_ms + for_ms
-        while loop.now_ms < until_ms and process.missed is None:
+        until_ms = loop.time_ms + for_ms
+        while loop.time_ms < until_ms and process.missed is None:
             process.stand_still()
             await self.process.sleep(self.random.uniform(1, 30))
             process.resume()
@@ -232,12 +233,12 @@ class Nemesis:
         """Partition the node from `others`. Clients can still reach it."""
         cut = [(machine.number, other) for other in others if ways != "in"]
         cut += [(other, machine.number) for other in others if ways != "out"]
-        self.world.peers.cut(cut, for_ms, holds=holds, channel=channel)
+        self.world.block(cut, for_ms, holds=holds, channel=channel)
 
     async def _lossy(self, machine: Machine, for_ms: float) -> None:
-        self.world.peers.loss = 0.2
+        self.world.loss = 0.2
         await self.process.sleep(for_ms)
-        self.world.peers.loss = 0.0
+        self.world.loss = 0.0
 
     async def _slow_disk(self, machine: Machine, for_ms: float) -> None:
         machine.flush_ms = 30.0

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 import traceback
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from broker.app.cluster_node import ClusterNode
 from broker.app.request_router import RequestRouter
@@ -16,12 +16,14 @@ from broker.metadata.fatal import Fatal
 from broker.net.session import Session
 from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
-from tests.simulation.engine.loop import Loop, Process
-from tests.simulation.engine.network import Network
 from tests.support.sim.disk import TOTAL_BYTES, PowerCut, SimDisk
+from tests.support.sim.loop import Process
 from tests.support.sim.process import SINGLE_BROKER, Peering, SimCompaction, load_node
 from txn.store import MetaStoreError
 from wire.errors import KafkaError
+
+if TYPE_CHECKING:
+    from tests.simulation.engine.world import World
 
 PARTIAL_CRASH_SHARE = 0.3
 REFUSALS = (CorruptLog, MetaStoreError, Fatal, ForeignDataDirectory, KafkaError)
@@ -62,9 +64,8 @@ class Machine:
 
     def __init__(
         self,
-        loop: Loop,
-        network: Network,
-        name: str,
+        world: World,
+        number: int,
         seed: str,
         settings: Mapping[str, Any],
         *,
@@ -72,16 +73,16 @@ class Machine:
         on_fault: Callable[[str], None],
         count: Callable[[str], None],
     ) -> None:
-        self.loop = loop
-        self.network = network
-        self.name = name
+        self.world = world
+        self.number = number
+        self.network = world.network
+        self.name = f"m{number}"
         self.random = random.Random(seed)
         self._partial_crashes = random.Random(f"{seed}/partial")
         self.settings = dict(settings)
         self.flush_ms = flush_ms
         self.on_fault = on_fault
         self.count = count
-        self.boots = 0
         self.wall_offset_ms = 0
         self.serving = False
         self.in_service = True
@@ -91,12 +92,19 @@ class Machine:
         self.refusal: str | None = None
         """Why the broker refused to start, if it did."""
         self.dies_by: str = ""
-        self.process = Process(loop, name)
-        self.process.alive = False
-        self.disk = FaultyDisk(None, flush_delay_ms=self._flush_delay)
+        world.disks[number] = FaultyDisk(None, flush_delay_ms=self._flush_delay)
+        world.boot(number).alive = False
         self.when_down: Callable[[Machine], None] = lambda _: None
         self.when_refused: Callable[[str], None] = on_fault
         self.node: RequestRouter | None = None
+
+    @property
+    def disk(self) -> FaultyDisk:
+        return self.world.disks[self.number]
+
+    @property
+    def process(self) -> Process:
+        return self.world.processes[self.number]
 
     def _flush_delay(self, path: str) -> float:
         draw = self.random.random
@@ -108,7 +116,10 @@ class Machine:
         assert self.node is not None
         return Session(self.node, transport, "sim", on_fault=self._session_fault, from_peer=from_peer)
 
-    def _callback_failed(self, error: Exception) -> None:
+    def _callback_failed(self, error: BaseException) -> None:
+        if isinstance(error, PowerCut):
+            self._died()
+            return
         trace = "".join(traceback.format_exception(error)[-4:])
         self.on_fault(f"a callback of the broker failed: {trace}")
 
@@ -120,33 +131,31 @@ class Machine:
     def start(self) -> None:
         """Start a broker on the disk. It sets `serving` once it is ready. Raises Refused."""
         assert not self.process.alive, "one at a time"
-        process = Process(self.loop, f"{self.name}.{self.boots}")
+        process = self.world.boot(self.number)
         process.wall_offset_ms = self.wall_offset_ms
-        process.burnt = process.cut = self._died
+        process.burnt = self._died
         process.failed = self._callback_failed
-        self.process = process
-        self.disk.scheduler = process
         try:
             self._launch(process)
         except PowerCut:
             self._died()
         except REFUSALS as refusal:
             # A KafkaError means that recovery read damaged data, which `sealog serve` also reports.
-            process.alive = False
+            self.world.halt(self.number)
             self.refusal = f"{type(refusal).__name__}: {refusal}"
             raise Refused(self.refusal) from refusal
         except OSError:
             # A disk error ends the process. The nemesis restarts it.
             self._failed_start(process)
         except Exception as error:
-            process.alive = False
+            self.world.halt(self.number)
             self.refusal = "".join(traceback.format_exception(error)[-4:])
             self.on_fault(f"startup failed without an error message: {self.refusal}")
             raise Refused(self.refusal) from error
 
     def _load(self, clock: Scheduler, config: BrokerConfig, peering: Peering = SINGLE_BROKER) -> None:
         process = self.process
-        self.member = load_node(
+        self.member = self.world.members[self.number] = load_node(
             self.disk,
             clock,
             config,
@@ -174,7 +183,7 @@ class Machine:
     def _gave_up(self, error: Exception) -> None:
         if not self.serving and isinstance(error, REFUSALS) and not self.disk.has_failed:
             # Replicas are opened in the background, so `start` has returned by now.
-            self.process.alive = False
+            self.world.halt(self.number)
             self.refusal = f"{type(error).__name__}: {error}"
             self.when_refused(self.refusal)
             return
@@ -203,22 +212,17 @@ class Machine:
         is_partial = self._partial_crashes.random() < PARTIAL_CRASH_SHARE
         if how == "power" or self.disk.needs_power_cut:
             # After a failed writeback the page cache shows data that the device lacks, so reboot even for a kill.
-            self.boots += 1
-            crash = self.disk.remount if is_partial else self.disk.crash
             self.count("page caches lost without a reboot" if is_partial else "reboots")
-            self.disk = self._same_kind(crash(self.random.getrandbits(48), keep=keep))
+            self.world.crash_disk(
+                self.number, "remount" if is_partial else "power", self.random.getrandbits(48), keep
+            )
             self.wall_offset_ms = 0
         else:
-            self.disk = self._same_kind(self.disk.kill())
+            self.world.crash_disk(self.number, "kill")
             if is_partial:
                 self.disk.memory.regions.clear()
+        self.disk.__class__ = FaultyDisk
         self._gone()
-
-    @staticmethod
-    def _same_kind(disk: SimDisk) -> FaultyDisk:
-        disk.__class__ = FaultyDisk
-        assert isinstance(disk, FaultyDisk)
-        return disk
 
     def stop(self, stopped: Callable[[Exception | None], None]) -> None:
         """A clean stop. `stopped` is called when the last file is closed."""
@@ -241,11 +245,11 @@ class Machine:
             self.die("kill")
 
     def _gone(self) -> None:
-        old, self.process.alive = self.process, False
+        self.world.halt(self.number)
         self.serving = False
         self.node = None
         self.dies_by = ""
-        self.network.machine_died(old)
+        self.network.machine_died(self.process)
         self.when_down(self)
 
     def jump_clock(self, by_ms: int) -> None:

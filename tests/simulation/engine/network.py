@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from broker.net.session import Session
-from tests.simulation.engine.loop import Future, Process, Timer
+from tests.support.sim.loop import Future, Process, SimTimer
 from wire import codec
 from wire.admin import private_api
 from wire.apis import ApiKey
@@ -32,10 +32,10 @@ class Network:
     """Opens connections, and delays or blocks their traffic. `trace` is called for every delivery."""
 
     def __init__(
-        self, process: Process, seed: str, latency_ms: float, trace: Callable[[str, Any], None]
+        self, process: Process, rng: random.Random, latency_ms: float, trace: Callable[[str, Any], None]
     ) -> None:
         self.process = process
-        self.random = random.Random(seed)
+        self.random = rng
         self.latency_ms = latency_ms
         self.trace = trace
         self.blocked_until: dict[str, float] = {}
@@ -51,7 +51,7 @@ class Network:
         return self.latency_ms * (0.5 + draw())
 
     def block(self, direction: str, for_ms: float) -> None:
-        self.blocked_until[direction] = self.process.loop.now_ms + for_ms
+        self.blocked_until[direction] = self.process.loop.time_ms + for_ms
 
     def connect(self, client: Process, machine: Machine) -> Connection:
         """Open a connection. Raises Gone if the broker is not serving."""
@@ -89,7 +89,7 @@ class _Direction:
         """Send bytes, or None to end the stream."""
         network = self._network
         loop = network.process.loop
-        now_ms = loop.now_ms
+        now_ms = loop.time_ms
         if data is not None and network.random.random() < SPLIT_SHARE and len(data) > 1:
             at = network.random.randrange(1, len(data))
             self.send(data[:at])
@@ -97,7 +97,7 @@ class _Direction:
         starts_ms = max(now_ms, network.blocked_until.get(self._name, 0.0))
         self._last_ms = max(self._last_ms, starts_ms + network.delay())
         # Delivery times strictly increase, because the loop fires simultaneous timers in random order.
-        loop.later(self._receiver, self._last_ms - now_ms, self._deliver, (data,))
+        self._receiver.call_later(self._last_ms - now_ms, self._deliver, data)
         self._last_ms += 0.001
 
     def _deliver(self, data: bytes | None) -> None:
@@ -106,7 +106,7 @@ class _Direction:
             self._arrive(data)
 
 
-def is_delivery(timer: Timer) -> bool:
+def is_delivery(timer: SimTimer) -> bool:
     """Return whether the timer delivers bytes on a client connection."""
     return isinstance(getattr(timer.callback, "__self__", None), _Direction)
 

@@ -120,7 +120,7 @@ class Run:
             self.plan.seed,
             world.faults_found + violations,
             world.trace.digest(),
-            world.loop.now_ms,
+            world.loop.time_ms,
             world.stats,
             world.trace.log,
         )
@@ -145,9 +145,9 @@ class Run:
             actor = ACTORS[spec.kind](world, spec.name, spec.options)
             tasks.append((spec.name, actor.process.spawn(actor.run())))
         self.nemesis.begin()
-        end_ms = world.loop.now_ms + self.plan.duration_ms
+        end_ms = world.loop.time_ms + self.plan.duration_ms
         world.driver.call_later(self.plan.duration_ms, lambda: None)
-        world.loop.run(lambda: world.ending or world.loop.now_ms >= end_ms, max_steps=3_000_000)
+        world.loop.run(lambda: world.ending or world.loop.time_ms >= end_ms, max_steps=3_000_000)
         refused = world.ending
         world.ending = True
         if refused:

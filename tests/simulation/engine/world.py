@@ -12,20 +12,20 @@ from typing import Any
 from unittest.mock import patch
 
 from tests.simulation.engine.cluster_machine import ClusterMachine
-from tests.simulation.engine.loop import Loop, Process
 from tests.simulation.engine.machine import Machine
 from tests.simulation.engine.network import Network
-from tests.simulation.engine.peers import Peers
 from tests.simulation.engine.plan import Plan
 from tests.simulation.history import Event, ShardHadLoss, StoppedWaiting
 from tests.support.fault_points import fault_point
+from tests.support.sim.loop import Process, SimScheduler
+from tests.support.sim.world import SimWorld
 from txn.transaction import Transaction
 
 
 class Trace:
     """A hash of all client traffic and its timing. Equal digests identify identical runs."""
 
-    def __init__(self, loop: Loop) -> None:
+    def __init__(self, loop: SimScheduler) -> None:
         self._loop = loop
         self._hash = hashlib.blake2b(digest_size=8)
         self.log: list[tuple[float, str]] | None = None
@@ -33,7 +33,7 @@ class Trace:
 
     def network(self, direction: str, data: bytes | None) -> None:
         self._hash.update(
-            b"%s %.3f %d " % (direction.encode(), self._loop.now_ms, -1 if data is None else len(data))
+            b"%s %.3f %d " % (direction.encode(), self._loop.time_ms, -1 if data is None else len(data))
         )
         if data is not None:
             self._hash.update(data)
@@ -41,18 +41,21 @@ class Trace:
     def say(self, what: str) -> None:
         self._hash.update(what.encode())
         if self.log is not None:
-            self.log.append((self._loop.now_ms, what))
+            self.log.append((self._loop.time_ms, what))
 
     def digest(self) -> str:
         return self._hash.hexdigest()
 
 
-class World:
+class World(SimWorld):
     """One run. `events` is the history. `faults_found` lists internal broker errors and liveness failures."""
 
+    has_connections = True
+
     def __init__(self, plan: Plan) -> None:
+        super().__init__(f"{plan.seed}/network", SimScheduler(start_ms=0, seed=f"{plan.seed}/loop"))
         self.plan = plan
-        self.loop = Loop(f"{plan.seed}/loop")
+        self.loop = self.scheduler
         self.trace = Trace(self.loop)
         self.stats: Counter[str] = Counter()
         self.events: list[Event] = []
@@ -61,11 +64,9 @@ class World:
         self.damaged = False
         """Bits were flipped on purpose, so the broker may refuse to start."""
         self.driver = Process(self.loop, "driver")
-        self.network = Network(self.driver, f"{plan.seed}/network", plan.latency_ms, self.trace.network)
+        self.network = Network(self.driver, self.rng, plan.latency_ms, self.trace.network)
         self._loss_terms: Counter[int] = Counter()
-        self.machines: list[Machine] = []
-        self.peers = Peers(self.network, self.machines)
-        self.machines += [self._machine(number) for number in range(plan.nodes)]
+        self.machines = [self._machine(number) for number in range(plan.nodes)]
         for machine in self.cluster_nodes():
             machine.in_service = machine.number < plan.founders
             machine.short_timeouts = plan.short_timeouts
@@ -80,6 +81,9 @@ class World:
     @property
     def is_cluster(self) -> bool:
         return self.plan.nodes > 1
+
+    def link_delay_ms(self) -> float:
+        return self.network.delay()
 
     def settled_ranges(self, topic: str) -> set[int] | None:
         """Return the Raft groups of a single broker's topic, or None during a split or merge and its elections."""
@@ -111,11 +115,10 @@ class World:
         return [one for one in self.machines if isinstance(one, ClusterMachine) and one.in_service]
 
     def _machine(self, number: int) -> Machine:
-        make = partial(ClusterMachine, number, self.peers, self._shard_loaded) if self.is_cluster else Machine
+        make = partial(ClusterMachine, self._shard_loaded) if self.is_cluster else Machine
         return make(
-            self.loop,
-            self.network,
-            f"m{number}",
+            self,
+            number,
             f"{self.plan.seed}/machine-{number}",
             self.plan.settings,
             flush_ms=self.plan.flush_ms,
@@ -161,19 +164,19 @@ class World:
 
     def run_until(self, condition: Callable[[], bool], *, max_ms: float, what: str) -> bool:
         """Run until the condition holds. After `max_ms`, record a liveness failure and return False."""
-        end_ms = self.loop.now_ms + max_ms
+        end_ms = self.loop.time_ms + max_ms
         self.driver.call_later(max_ms, lambda: None)
         loop = self.loop
-        loop.run(lambda: condition() or loop.now_ms >= end_ms, max_steps=3_000_000)
+        loop.run(lambda: condition() or loop.time_ms >= end_ms, max_steps=3_000_000)
         if not condition():
             self.faults_found.append(f"after {max_ms:.0f} ms of virtual time: {what}")
             return False
         return True
 
     def advance(self, ms: float) -> None:
-        end_ms = self.loop.now_ms + ms
+        end_ms = self.loop.time_ms + ms
         self.driver.call_later(ms, lambda: None)
-        self.loop.run(lambda: self.loop.now_ms >= end_ms, max_steps=3_000_000)
+        self.loop.run(lambda: self.loop.time_ms >= end_ms, max_steps=3_000_000)
 
 
 class _LastError(logging.Handler):

@@ -16,16 +16,13 @@ from dataclasses import dataclass, field
 from logging.handlers import BufferingHandler
 from typing import Any
 
-from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
 from storage.segment.format import CorruptLog
 from tests.support.sim.admin import delete_records
-from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk, SimMemory
 from tests.support.sim.groups import Member, commit_offsets, committed
 from tests.support.sim.layout import seal, split
-from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import Producer, create_topic, fetch_one, list_offset, produce_fields
 from txn.store import MetaStoreError
@@ -74,18 +71,13 @@ class FolderNode(SimNode):
     """A simulated node that starts on the given files and a copy of `memory`."""
 
     def __init__(self, files: Files, *, memory: SimMemory | None = None, **settings: Any) -> None:
-        self.scheduler = SimScheduler()
-        self.disk = SimDisk(self.scheduler, flush_delay_ms=0.0, memory=deepcopy(memory))
+        disk = SimDisk(memory=deepcopy(memory))
         for path in files:
             if "/" in path:
-                self.disk.make_dir(path.rpartition("/")[0])
+                disk.make_dir(path.rpartition("/")[0])
         for path, data in files.items():
-            self.disk.replace(path, data)
-        self.config = BrokerConfig(**SETTINGS | settings)
-        self._random = random.Random(1)
-        self._seed = 1
-        self.bucket = SimBucket(1)
-        self.start()
+            disk.replace(path, data)
+        super().__init__(seed=1, disk=disk, **SETTINGS | settings)
 
 
 def files_of(disk: SimDisk, folder: str = "") -> Files:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 from weakref import WeakSet
 
@@ -23,6 +22,7 @@ from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.process import load_node
+from tests.support.sim.world import Keep, SimWorld
 from txn.coordinator.coordinator import Coordinator
 from txn.store import MetaStore
 from wire import codec
@@ -114,7 +114,7 @@ def serving_shard(member: ClusterNode, scheduler: SimScheduler, key: str) -> Coo
     return member.shards.get(number)
 
 
-class SimNode:
+class SimNode(SimWorld):
     """A single broker that can be killed or lose power, and then restart from what is left on its disk.
 
     Attributes:
@@ -122,12 +122,13 @@ class SimNode:
         failures: The errors for which the running node asked to be stopped. `start` raises the first one.
     """
 
-    def __init__(self, *, seed: int = 0, flush_delay_ms: float = 1.0, **config: Any) -> None:
-        self.scheduler = SimScheduler()
-        self.disk = SimDisk(self.scheduler, flush_delay_ms=flush_delay_ms)
+    def __init__(
+        self, *, seed: int = 0, flush_delay_ms: float = 1.0, disk: SimDisk | None = None, **config: Any
+    ) -> None:
+        super().__init__(seed)
+        self.disks[0] = disk or SimDisk(flush_delay_ms=flush_delay_ms)
         self.config = BrokerConfig(**config)
         self.bucket = SimBucket(seed)
-        self._random = random.Random(seed)
         self._seed = seed
         self.member: ClusterNode
         self.failures: list[Exception]
@@ -137,8 +138,8 @@ class SimNode:
         ready: list[None] = []
         self.failures = []
         self._clients: WeakSet[SimClient] = WeakSet()
-        self.member = load_node(
-            self.disk, self.scheduler, self.config, self._random, fatal=self._fail, bucket=self.bucket
+        self.member = self.members[0] = load_node(
+            self.disk, self.boot(0), self.config, self.rng, fatal=self._fail, bucket=self.bucket
         )
         self.member.start()
         when_serving(self.member, lambda: ready.append(None))
@@ -153,6 +154,10 @@ class SimNode:
             self.scheduler.call_soon(client.close)
 
     # The node's parts. Tests use these, so that they do not depend on where a part lives.
+
+    @property
+    def disk(self) -> SimDisk:
+        return self.disks[0]
 
     @property
     def node(self) -> RequestRouter:
@@ -200,30 +205,24 @@ class SimNode:
         self._clients.add(client)
         return client
 
-    def _new_loop(self) -> None:
-        """Drop the callbacks and timers of the old process, and advance time by 10 ms."""
-        now_ms = self.scheduler.now_ms()
-        self.scheduler = SimScheduler(start_ms=now_ms + 10)
+    def _start_after(self, how: str, keep: Keep = "random") -> None:
+        self.scheduler.skip(10)
+        self.crash_disk(0, how, self._seed, keep)
+        self.start()
 
     def kill(self) -> None:
         """Simulate SIGKILL and restart. The kernel keeps running, so no write is lost."""
-        self._new_loop()
-        self.disk = self.disk.kill(self.scheduler)
-        self.start()
+        self._start_after("kill")
 
-    def cut_power(self, *, keep: str | Callable[[str], str] = "random") -> None:
+    def cut_power(self, *, keep: Keep = "random") -> None:
         """Cut the power and restart. Only flushed data is guaranteed to survive."""
-        self._new_loop()
         self._seed += 1
-        self.disk = self.disk.crash(self._seed, keep=keep, scheduler=self.scheduler)
-        self.start()
+        self._start_after("power", keep)
 
-    def remount(self, *, keep: str | Callable[[str], str] = "random") -> None:
+    def remount(self, *, keep: Keep = "random") -> None:
         """Lose unflushed data as in a power cut, and restart without a reboot."""
-        self._new_loop()
         self._seed += 1
-        self.disk = self.disk.remount(self._seed, keep=keep, scheduler=self.scheduler)
-        self.start()
+        self._start_after("remount", keep)
 
     def stop(self) -> None:
         """Stop cleanly."""
@@ -234,9 +233,7 @@ class SimNode:
     def restart(self) -> None:
         """Stop cleanly and reboot."""
         self.stop()
-        self._new_loop()
-        self.disk = self.disk.crash(self._seed, keep="none", scheduler=self.scheduler)
-        self.start()
+        self._start_after("power", "none")
 
 
 def batch(

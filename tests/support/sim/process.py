@@ -101,3 +101,25 @@ def load_node(
     node = ClusterNode(env)
     node.advertised = (host, 9092)
     return node
+
+
+class RelayedTo:
+    """A session transport that passes one response to `done`, or None if the session closes first."""
+
+    def __init__(self, new_session, frame, done):
+        self.done = done
+        self.session = new_session(self)
+        self.session.received(frame)
+
+    def write(self, buffers):
+        self._tell(b"".join(bytes(buffer) for buffer in buffers))
+
+    def close(self):
+        self._tell(None)
+
+    def set_reading(self, reading):
+        pass
+
+    def _tell(self, answer):
+        done, self.done = self.done, lambda _: None
+        done(answer)

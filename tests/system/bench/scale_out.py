@@ -42,7 +42,6 @@ class AttributedLoad(ClusterLoad):
     """Knows which node is running, by wrapping every way into a node."""
 
     def __init__(self, nodes: int) -> None:
-        self.running = 0
         self.instructions: Counter[int] = Counter()
         # Range r has partitions 2r and 2r + 1.
         producers = [
@@ -51,8 +50,6 @@ class AttributedLoad(ClusterLoad):
         ]
         super().__init__(nodes, 2 * nodes, producers)
         for node, member in self._cluster.members.items():
-            life = self._cluster.lives[node]
-            life._run = partial(self._run_on, node, life._run)
             member.received = partial(self._run_on, node, member.received)
             member.received_beats = partial(self._run_on, node, member.received_beats)
 
@@ -69,11 +66,11 @@ class AttributedLoad(ClusterLoad):
         return client
 
     def _run_on(self, node: int, function: Callable[..., Any], /, *args: Any, **named: Any) -> Any:
-        self.running = node
+        self._cluster.scheduler.running = self._cluster.processes[node]
         return function(*args, **named)
 
     def count_instruction(self) -> None:
-        self.instructions[self.running] += 1
+        self.instructions[int(self._cluster.scheduler.running.name)] += 1
 
 
 def measure(nodes: int) -> Result:

@@ -6,7 +6,6 @@ Killing a node cuts its power, so any unflushed write may be lost. Links can dro
 from __future__ import annotations
 
 import contextlib
-import random
 from collections import Counter
 from dataclasses import replace
 
@@ -15,19 +14,19 @@ import msgspec
 from broker.config.broker_config import BrokerConfig
 from broker.metadata.node_registry import NodeState
 from broker.net.session import Session
-from broker.replicas.raft.term_tasks import TermTasks
-from tests.simulation.cluster.harness.sim_link import RAFT, Link, RelayedTo, nothing_is_lost
+from raftish.core.config import Config
 from tests.support.sim.bucket import SimBucket
 from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import SimClient, batch
-from tests.support.sim.process import Peering, SimCompaction, load_node
+from tests.support.sim.process import Peering, RelayedTo, SimCompaction, load_node
+from tests.support.sim.world import Port, SimWorld
 from txn.store import MetaStoreError
 from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BATCH_HEADER_SIZE, parse_header
 from wire.records.encoding import iterate_records
 
+RAFT = Config(election_timeout_ms=200, heartbeat_ms=30, retry_ms=100)
 WAIT_MS = 400
 
 
@@ -51,21 +50,17 @@ class Relay:
             RelayedTo(lambda transport: Session(there.node, transport, "relay", from_peer=True), frame, done)
 
 
-class SimRanges:
-    lost = staticmethod(nothing_is_lost)
+class SimRanges(SimWorld):
+    """Runs a cluster node on each machine. The test sends the requests and injects the faults."""
 
     def __init__(self, seed, racks=None, nodes=3, **config):
+        super().__init__(seed)
         self.racks = racks or {}
-        self.rng = random.Random(seed)
-        self.scheduler = SimScheduler()
         # A repair would hide the damage that a bug has caused.
         defaults = {"segment_bytes": 1 << 16, "repair_damaged_replicas": False, "scrub_bytes_per_second": 0}
         self.config = BrokerConfig(**(defaults | config))
         self.names: tuple[int, ...] = tuple(range(nodes))
         self.disks = {n: SimDisk(self.scheduler, flush_delay_ms=1.0) for n in self.names}
-        self.members, self.lives = {}, {}
-        self.cut: set[tuple[int, int]] = set()
-        self.loss = 0.0
         self.fatal: list[Exception] = []
         self.bucket = SimBucket(seed)
         self.told: dict[int, tuple[int, ...]] = {}
@@ -81,22 +76,20 @@ class SimRanges:
 
     def start(self, node, *, reboot=True):
         """Start a node after a power cut. Without `reboot` only its process has died, and no write is lost."""
-        life = self.lives[node] = TermTasks(self.scheduler)
-        # Flushes that were pending at the power cut never complete.
-        disk = self.disks[node]
-        disk = self.disks[node] = disk.crash(self.rng.random(), scheduler=life) if reboot else disk.kill(life)
+        disk = self.crash_disk(node, "power", self.rng.random()) if reboot else self.crash_disk(node, "kill")
+        process = self.boot(node)
         addresses = {name: (f"peer-{name}", 1) for name in self.told.get(node, self.names)}
         member = self.members[node] = load_node(
             disk,
-            life,
+            process,
             msgspec.structs.replace(self.config, node_id=node, broker_rack=self.racks.get(node, "")),
             self.rng,
             fatal=lambda error: self._failed(node, error),
             host=f"sim-{node}",
-            peering=Peering(addresses, Link(self, node, life), Relay(self, node), RAFT),
+            peering=Peering(addresses, Port(self, node), Relay(self, node), RAFT),
             compaction=SimCompaction(
                 disk,
-                life,
+                process,
                 lambda: self.rng.choice((1, 10, 200)),
                 lambda succeeded: self.jobs.update([succeeded]),
             ),
@@ -104,10 +97,6 @@ class SimRanges:
         )
         member.rpc._report = self.fatal.append  # a node must understand all that its peers send
         member.start()
-
-    def link_delay_ms(self):
-        """Return the one-way delay of the next message between nodes. Random delays also reorder messages."""
-        return self.rng.uniform(0.2, 3)
 
     def _failed(self, node, error):
         if "was removed" not in str(error):
@@ -124,13 +113,11 @@ class SimRanges:
         self.start(node)
 
     def cut_power(self, node):
-        self.lives[node].end()
-        del self.members[node]
+        """Stop a node at once. Its next `start` decides which unflushed writes are lost."""
+        self.halt(node)
 
     def replace_disk(self, node, backup=None):
         """Restart a node on an empty disk, or on the result of `SimDisk.backup`."""
-        if node in self.members:
-            self.cut_power(node)
         self.disks[node] = backup or SimDisk(self.scheduler, flush_delay_ms=1.0)
         self.start(node)
 
@@ -152,12 +139,8 @@ class SimRanges:
             if node not in self.members and node not in self.removed:
                 self.start(node)
 
-    def isolate(self, node):
-        self.cut |= {(node, other) for other in self.names} | {(other, node) for other in self.names}
-
     def heal(self):
-        self.cut.clear()
-        self.loss = 0.0
+        self.heal_network()
         self.start_stopped()
 
     def run_until(self, condition, max_ms=60_000):

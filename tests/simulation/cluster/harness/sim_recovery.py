@@ -11,7 +11,6 @@ import contextlib
 from broker.cli.offline.unsafe_recovery import CannotRecover, Recovery
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from raftish.core.messages import AppendRequest, SnapshotRequest
-from tests.simulation.cluster.harness.sim_link import nothing_is_lost
 from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, topic_leaderships, topic_ranges
 from tests.simulation.cluster.harness.sim_transactors import (
     PARTITIONS,
@@ -23,6 +22,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
     take_turns,
 )
 from tests.support.sim.disk import PowerCut
+from tests.support.sim.world import nothing_is_lost
 
 NOW_MS = 1_000_000
 

@@ -126,6 +126,6 @@ def test_a_restored_backup_is_not_measured_against_later_ends(world: SimNode) ->
     backup = world.disk.backup()
     assert commits(world, producer)
     world.scheduler.advance(2 * INTERVAL_MS)
-    backup.memory, world.disk = world.disk.memory, backup
+    backup.memory, world.disks[0] = world.disk.memory, backup
     world.kill()
     assert read_all(world.client(), "t", 0)[0] == []
