@@ -202,19 +202,20 @@ class Signal:
     """Wakes tasks that wait for some state to change. A woken task must check the state again."""
 
     def __init__(self) -> None:
-        self._waiters: list[Future[None]] = []
+        self._waiters: dict[Future[None], None] = {}
 
     def wait(self) -> Future[None]:
         """Return a future that the next `notify` completes."""
         future: Future[None] = Future()
-        self._waiters.append(future)
+        self._waiters[future] = None
+        future.on_cancel = lambda: self._waiters.pop(future, None)
         return future
 
     def notify(self) -> None:
         """Resume the tasks that wait now, in the order in which they began to wait."""
-        for _ in range(len(self._waiters)):
-            if self._waiters:  # a nested `notify` may have woken the rest
-                self._waiters.pop(0).set_result(None)
+        for future in list(self._waiters):
+            self._waiters.pop(future, None)  # a nested `notify` may have woken it
+            future.set_result(None)
 
 
 def sleep(scheduler: Scheduler, delay_ms: float) -> Future[None]:
@@ -296,6 +297,20 @@ async def gather(awaitables: Iterable[Awaitable[T]]) -> list[T]:
             cancel_all()
             raise
     return [future.result() for future in futures]
+
+
+def any_of(*events: Future[None]) -> Future[None]:
+    """Return a future that completes when the first of `events` ends. The others are then cancelled."""
+    first: Future[None] = Future()
+    for event in events:
+        event.add_done_callback(lambda _: first.set_result(None))
+
+    def cancel_all(_: object) -> None:
+        for event in events:
+            event.cancel()
+
+    first.add_done_callback(cancel_all)
+    return first
 
 
 def _as_future(awaitable: Awaitable[T]) -> Future[T]:

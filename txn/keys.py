@@ -24,6 +24,7 @@ BACKUP = "/backup"
 
 TOPICS = "/topic/"
 RANGES = "/range/"
+LEADER_EPOCHS = "/leader-epochs/"
 GROUP_NUMBERS = "/group-numbers"
 LOG_STARTS = "/log-start/"
 TIERED = "/tiered/"
@@ -101,6 +102,11 @@ def parse_txn(path: str) -> TxnKey:
 
 def topic(name: str) -> str:
     return TOPICS + name
+
+
+def leader_epochs(group: int) -> str:
+    """Return the key that holds the leader epoch of a Raft group, together with those of up to 127 others."""
+    return f"{LEADER_EPOCHS}{group // 128:08d}"
 
 
 def replicated_range(group: int) -> str:

@@ -28,7 +28,6 @@ from broker.metadata.cluster_view import Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
-from broker.net.fetch_session_cache import FetchSessionCache
 from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplicas
 from broker.replicas.integrity.rebuild import RebuildDriver
@@ -92,9 +91,7 @@ class ClusterNode:
         self.consensus = Consensus(env, self.links, self.losses, self.membership, self)
         self.host = self.consensus.host
         self.metadata: MetadataGroup = self.consensus.metadata
-        self.metadata_barrier = MetadataBarrier(
-            scheduler, self.rpc, self.metadata, self.membership.controller_id
-        )
+        self.metadata_barrier = MetadataBarrier(scheduler, self.rpc, self.metadata, self.membership)
         self.controller = ControllerLink(self.rpc, self.membership)
         self.changes = NodeChanges(scheduler, self.controller.reconcile)
 
@@ -118,7 +115,13 @@ class ClusterNode:
         )
         self.topics.on_changed = self.replica_manager.changes.note
         self.view: RangesView = RangesView(
-            self.membership, self.host, scheduler, self.topics, self.replica_manager, leaders
+            self.membership,
+            self.host,
+            scheduler,
+            self.topics,
+            self.replica_manager,
+            leaders,
+            self.metadata.view,
         )
         self.leaderships: Leaderships = Leaderships(
             self.host, scheduler, self.replica_manager, self.view, leaders, self.rpc, self.changes
@@ -136,23 +139,8 @@ class ClusterNode:
         self._coordinators = Coordinators(env, self, self._probe.transaction_stats)
         self.shards: ShardManager = self._coordinators.shards
         self.transactions = self._coordinators.transactions
-        self.node: RequestRouter = RequestRouter(
-            self.settings,
-            scheduler,
-            self.topics,
-            self.view,
-            env.relay,
-            self.cluster_id,
-            self.log_starts,
-            self.transactions.participants,
-            self.transactions.read_barrier,
-            access=self.access,
-            monitor=self.monitor,
-            fetch_sessions=FetchSessionCache(scheduler, self.access.ledger, env.new_uuid),
-            tiering=self.tiering,
-            producer_ids=self._coordinators.producer_ids,
-            shards=self.shards,
-        )
+        self.producer_ids = self._coordinators.producer_ids
+        self.node: RequestRouter = RequestRouter(env, self)
         self._backup_agent = BackupAgent(scheduler, self, env.new_uuid)
         self._controller_role = ControllerRole(env, self, self.node)
 
@@ -263,6 +251,7 @@ class ClusterNode:
     def on_sealed(self, group: int) -> None:
         self.cleanup.changed(group)
         self.shards.sealed(group)
+        self.changes.wake()
 
     def on_end(self, group: int) -> None:
         self.shards.leader_changed(group)
@@ -323,14 +312,15 @@ class ClusterNode:
         """Whether this node has caught up with the metadata and has opened the replicas that it then had."""
         return self.replica_manager.has_started
 
-    def remote_controller(self) -> int | None:
-        """The controller's node id; None if it is this node, unknown, or has sent no heartbeat."""
+    def route_to_controller(self) -> int | None:
+        """Return the node that gets forwarded requests: the controller, or without a direct link, one that reaches it.
+
+        None if the controller is this node, is unknown, or has sent no heartbeat.
+        """
         leader = self.view.controller()
-        return (
-            leader
-            if leader != self.node_id and self.membership.directory.broker(leader) is not None
-            else None
-        )
+        if leader == self.node_id or self.membership.directory.broker(leader) is None:
+            return None
+        return self.links.next_hop(leader)
 
     # Transferring leaderships, and stopping.
 

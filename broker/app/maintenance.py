@@ -10,6 +10,7 @@ from broker.app.environment import Environment
 from broker.controller.link import ControllerLink
 from broker.coordinator.trimming import find_shard_gap
 from broker.metadata.records import RangeRecord
+from broker.replicas.changes import NodeChanges
 from broker.replicas.integrity.rebuild import RebuildDriver
 from broker.replicas.integrity.repair import ReplicaRepair
 from broker.replicas.integrity.scrubber import Scrubber
@@ -34,6 +35,7 @@ class MaintainedNode(Protocol):
     """What `Maintenance` needs from the `ClusterNode`."""
 
     rpc: RpcEndpoint
+    changes: NodeChanges
     consensus: Consensus
     membership: ClusterMembership
     metadata_barrier: MetadataBarrier
@@ -102,9 +104,9 @@ class Maintenance:
             )
             self._tasks.spawn(scrubber.run())
 
-        SealHandler(scheduler, replicas, rpc, self._tasks)
+        SealHandler(node.changes, replicas, rpc, self._tasks)
         self.range_membership = RangeMembership(
-            rpc, scheduler, replicas, node.view, node.leaderships, node.metadata_barrier
+            rpc, scheduler, replicas, node.view, node.leaderships, node.metadata_barrier, node.changes
         )
         self._load_reports = LoadReports(
             rpc,

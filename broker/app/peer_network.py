@@ -89,7 +89,7 @@ class PeerNetwork:
             report=lambda line: log.debug("%s", line),
             warn=lambda line: log.warning("%s", line),
         )
-        self.relay = LeaderRelay(lambda: self._node.remote_controller(), self.transport.open_tunnel)
+        self.relay = LeaderRelay(lambda: self._node.route_to_controller(), self.transport.open_tunnel)
 
     async def start(self, node: ClusterNode, server: Server) -> None:
         """Open the peer listener. `server` gets the requests that other nodes forward. Raises OSError."""

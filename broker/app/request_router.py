@@ -13,17 +13,19 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 from broker.api.admin.configs import describe_configs
 from broker.api.admin.configs.config_resources import BROKER_RESOURCE
 from broker.api.data import metadata
 from broker.api.data.delete_records import needs_current_end
-from broker.api.forwarding import Relay, forward
+from broker.api.forwarding import forward
 from broker.api.shard_calls import ShardCalls, ShardKey
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
 from broker.api.transactions import init_producer_id
-from broker.api.waits import MAX_HELD_MS, RECHECK_MS, pause, wait_if
+from broker.api.waits import MAX_HELD_MS, RECHECK_MS, pause, result_of, wait_if
+from broker.app.environment import Environment
+from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
 from broker.controller.controller import Controller
@@ -38,12 +40,10 @@ from broker.net.read_ahead import Budget
 from broker.net.tenants import Tenants
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
-from broker.replicas.transactions.participants import RangeParticipants
-from broker.replicas.transactions.read_barrier import ReadBarrier
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
 from broker.tiering.service import Tiering
-from storage.io.clock import Scheduler
+from raftish.tasks import Signal, any_of, sleep
 from txn.core.journal import STALL_RETRY_MS
 from txn.participant.partition import Partition
 from wire.apis import ApiKey
@@ -56,47 +56,48 @@ OF_DATA: Final = frozenset(
 )
 
 
+class ServingNode(Protocol):
+    """What `RequestRouter` needs from the `ClusterNode`."""
+
+    settings: BrokerSettings
+    access: AccessControl
+    monitor: Monitor
+    topics: RangeTopics
+    view: RangesView
+    log_starts: LogStarts
+    tiering: Tiering
+    shards: ShardManager
+    transactions: TransactionServices
+    producer_ids: ProducerIds
+
+    def cluster_id(self) -> str: ...
+
+
 class RequestRouter:
     """The handler table and handler context that the sessions of a node use."""
 
-    def __init__(
-        self,
-        settings: BrokerSettings,
-        scheduler: Scheduler,
-        topics: RangeTopics,
-        view: RangesView,
-        relay: Relay,
-        cluster_id: Callable[[], str],
-        log_starts: LogStarts,
-        participants: RangeParticipants,
-        read_barrier: ReadBarrier,
-        access: AccessControl,
-        monitor: Monitor,
-        fetch_sessions: FetchSessionCache,
-        tiering: Tiering,
-        producer_ids: ProducerIds,
-        shards: ShardManager,
-    ) -> None:
-        self.shards = ShardCalls(scheduler, shards)
-        self._producer_ids = producer_ids
-        self.monitor = monitor
-        self.fetch_sessions = fetch_sessions
-        self.tiering = tiering
-        self.access = access
-        self.tenants = Tenants(scheduler, access)
-        self.settings = settings
-        self.scheduler = scheduler
-        self.topics = topics
-        self.cluster = view
-        self.log_starts = log_starts
-        self.participants = participants
-        self.read_barrier = read_barrier
+    def __init__(self, env: Environment, node: ServingNode) -> None:
+        self.scheduler = scheduler = env.scheduler
+        self.shards = ShardCalls(scheduler, node.shards)
+        self._producer_ids = node.producer_ids
+        self.monitor = node.monitor
+        self.fetch_sessions = FetchSessionCache(scheduler, node.access.ledger, env.new_uuid)
+        self.tiering = node.tiering
+        self.access = node.access
+        self.tenants = Tenants(scheduler, node.access)
+        self.settings = node.settings
+        self.topics = node.topics
+        self.cluster = node.view
+        self.log_starts = node.log_starts
+        self.participants = node.transactions.participants
+        self.read_barrier = node.transactions.read_barrier
         self.read_ahead_budget = Budget(self.config.limits.read_ahead_bytes)
         self.controller: Controller | None = None
         self._begin_confirmation: BeginConfirmation | None = None
-        self._relay = relay
+        self._relay = env.relay
         self.has_caught_up = False
-        self._cluster_id = cluster_id
+        self._caught_up = Signal()
+        self._cluster_id = node.cluster_id
         self._asked = OpenCalls()
         """The calls given to the local controller."""
         self._of_data: dict[int, Handler] = {key: HANDLERS[key] for key in OF_DATA} | {
@@ -205,15 +206,16 @@ class RequestRouter:
         """Stop delaying data requests, also on open connections."""
         self.has_caught_up = True
         self.handlers.update(self._of_data)
+        self.scheduler.call_soon(self._caught_up.notify)
 
     def _when_caught_up(self, handler: Handler) -> Handler:
         """Delay a request until this node has caught up. It might otherwise report an existing topic as unknown."""
 
         @stepwise
         def handle(node: Any, call: Call, request: Any) -> Steps[None]:
-            deadline_ms = self.scheduler.monotonic_ms() + MAX_HELD_MS
-            while not self.has_caught_up and self.scheduler.monotonic_ms() <= deadline_ms:
-                yield pause(self.scheduler, RECHECK_MS)
+            if not self.has_caught_up:
+                released = any_of(self._caught_up.wait(), sleep(self.scheduler, MAX_HELD_MS))
+                yield from result_of(released.add_done_callback)
             handler(node, call, request)
 
         return handle

@@ -24,6 +24,7 @@ from broker.controller.shard_ranges import ShardRanges
 from broker.controller.topic_changes import ControllerTopics
 from broker.controller.writes import Done, commit, storage_error
 from broker.metadata.followed_settings import record_of
+from broker.metadata.leaders import record_epochs
 from broker.peers.shards import ProducerIdBlock
 from broker.replicas.loads import Loads
 from broker.replicas.raft.term_tasks import TermTasks
@@ -34,17 +35,20 @@ from broker.snapshots.calls import ControllerTerm
 from broker.snapshots.taker import SnapshotTaker
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond, RpcEndpoint
+from raftish.tasks import sleep
 from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
 from txn.ledger import Charges, Resource
-from txn.store import Delete, InvalidOperation, MetaStore, Put, StoreFailed
+from txn.store import Delete, InvalidOperation, MetaStore, MetaStoreError, Put, StoreFailed
 from wire.admin.cluster import LayoutChange
 from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
 SHARD_RANGES_MS: Final = 1_000
+EPOCHS_DELAY_MS: Final = 200
+"""Elections within this time share one metadata write."""
 MAX_CHANGES: Final = 200
 """The most unfinished changes that a status lists."""
 
@@ -111,6 +115,7 @@ class Controller:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
         if view.has_peers:
             scheduler.spawn(self.placement.run())
+            scheduler.spawn(self._record_leader_epochs())
             Periodic(scheduler, SHARD_RANGES_MS, shard_ranges.reconcile)
 
     def reconcile(self) -> None:
@@ -119,6 +124,17 @@ class Controller:
         self.reconciler.wake()
         if self.cluster.has_peers:
             self.nodes.wake()
+
+    async def _record_leader_epochs(self) -> None:
+        leaders = self.cluster.leaders
+        while True:
+            await sleep(self.scheduler, EPOCHS_DELAY_MS)
+            try:
+                record_epochs(self.store, {group: leaders.last_term(group) for group in self._ranges.ranges})
+            except MetaStoreError as error:
+                log.info("cannot record the leader epochs now: %s", error)
+            else:
+                await leaders.terms_changed.wait()
 
     def range_changes(self) -> list[LayoutChange]:
         """Describe the ranges that the reconciler is changing."""

@@ -128,6 +128,8 @@ class PlacementDriver:
 
     def _decide(self, nodes: Sequence[NodeView], policy: Policy, now_ms: int) -> Plan:
         ranges = {METADATA_GROUP: self._metadata(), **self._view.summaries.for_placement()}
+        for group, stall in self._reconciler.stalls().items():
+            ranges[group] = replace(ranges[group], is_stalled=True, stalled_by=stall.target)
         self._groups = {one.name: group for group, one in ranges.items()}
         return decide(
             nodes, list(ranges.values()), policy, now_ms, lambda name: self.size_of(self._groups[name]) or 0

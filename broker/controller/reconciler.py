@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
 from broker.controller.nodes import NodeController
 from broker.metadata import moves, succession
-from broker.metadata.next_step import ClusterState, Step, describe_goal, next_step
+from broker.metadata.next_step import ClusterState, Stall, Step, describe_goal, find_stall, next_step
 from broker.metadata.records import RangeRecord, put_range, stored_range
 from broker.replicas.raft.term_tasks import TermTasks
 from broker.replicas.topics import RangeTopics
@@ -56,7 +57,7 @@ class Reconciler:
         """The ranges that the next passes visit, in order."""
         self._active: set[int] = set()
         """The ranges with a step in progress, which every `wake` visits."""
-        self._copying = {group for group in topics.unfinished if _is_requested_copy(topics.ranges[group])}
+        self._copying = {group for group in topics.unfinished if _is_copying(topics.ranges[group])}
         self._passed = Signal()
         self._passes = Paced(scheduler, PASS_INTERVAL_MS, self._pass)
         self._retries = Paced(scheduler, RETRY_MS, self.wake)
@@ -111,7 +112,7 @@ class Reconciler:
         if group in self._active:
             if not self._is_committed(group):
                 return
-            if record is None or not _is_requested_copy(record):
+            if record is None or not _is_copying(record):
                 self._copying.discard(group)
         step = self._next_step(group, state) if record is not None else None
         if (
@@ -125,10 +126,24 @@ class Reconciler:
             self._active.discard(group)
 
     def _next_step(self, group: int, state: ClusterState) -> Step | None:
-        # A copy without a leader makes no progress, and must not keep the others waiting.
-        reports = filter(None, map(state.report_of, self._copying)) if state.ranges[group].desired else ()
-        copies = sum(state.is_live(report.leader) for report in reports)
-        return next_step(group, state, may_copy=copies < MAX_REQUESTED_COPIES)
+        record = state.ranges[group]
+        may_begin_copy = _is_requested(record) and not record.target
+        return next_step(group, state, self._busy_nodes(state) if may_begin_copy else ())
+
+    def _busy_nodes(self, state: ClusterState) -> Collection[int]:
+        """A stalled copy counts only against the node that stalls it, so that all other moves go on."""
+        copies = [
+            group for group in self._copying & state.ranges.keys() if _is_requested(state.ranges[group])
+        ]
+        stalls = _stalls(copies, state)
+        if len(copies) - len(stalls) >= MAX_REQUESTED_COPIES:
+            return state.nodes
+        stalled = Counter(one.target for one in stalls.values())
+        return [node for node in state.nodes if stalled[node] >= MAX_REQUESTED_COPIES]
+
+    def stalls(self) -> dict[int, Stall]:
+        """Return the copies that make no progress, by Raft group."""
+        return _stalls(self._copying, self._state())
 
     def _is_committed(self, group: int) -> bool:
         return stored_range(self._store, group) == self._topics.ranges.get(group)
@@ -154,7 +169,7 @@ class Reconciler:
     def operations(self, records: Mapping[int, RangeRecord | None]) -> list[Op]:
         """Return the write of these records, and follow the ranges until it is committed. None deletes a record."""
         self._active.update(records)
-        self._copying.update(group for group, one in records.items() if one and _is_requested_copy(one))
+        self._copying.update(group for group, one in records.items() if one and _is_copying(one))
         return [
             put_range(group, one) if one else Delete(keys.replicated_range(group))
             for group, one in records.items()
@@ -180,5 +195,14 @@ class Reconciler:
                 yield LayoutChange(record.name, describe_goal(record), step.text)
 
 
-def _is_requested_copy(record: RangeRecord) -> bool:
-    return len(record.target) > len(record.replicas) and any(one.is_requested for one in record.desired)
+def _is_copying(record: RangeRecord) -> bool:
+    return len(record.target) > len(record.replicas)
+
+
+def _is_requested(record: RangeRecord) -> bool:
+    return any(one.is_requested for one in record.desired)
+
+
+def _stalls(groups: Iterable[int], state: ClusterState) -> dict[int, Stall]:
+    begun = (group for group in groups if group in state.ranges and _is_copying(state.ranges[group]))
+    return {group: stall for group in begun if (stall := find_stall(group, state))}

@@ -3,6 +3,9 @@
 A move adds or removes one node, by setting the record's `target`. It is done when the leader reports, for this `step`,
 a committed membership that equals the target. Until then the node keeps its replica, so the move can be reversed.
 
+A sole voter commits without telling anyone, so the other one of two replicas cannot know whether it is still complete.
+The record therefore says so first, in `may_be_alone`. Until then, either replica can be rebuilt from the other.
+
 A former voter is added again only when no log still lists it as a voter: all former voters have deleted their replicas,
 and all members have the latest membership. Otherwise its vote, now without a log behind it, could elect a member of an
 old membership that lacks committed entries. A node that was removed from the cluster counts as having deleted its
@@ -80,7 +83,9 @@ def started(record: RangeRecord, node: int) -> RangeRecord:
     """Return the record with a move that removes `node` if it is a replica, and adds it otherwise."""
     assert succession.is_at_rest(record)
     assert node not in record.left
-    return reversed_move(replace(record, began=record.founders, target=record.replicas, moved_node=node))
+    return reversed_move(
+        replace(record, began=record.founders, target=record.replicas, moved_node=node, may_be_alone=False)
+    )
 
 
 def reversed_move(record: RangeRecord) -> RangeRecord:
@@ -96,13 +101,16 @@ def settled(record: RangeRecord, step: int, voters: Collection[int]) -> RangeRec
         return None
     gone = record.holders.difference(record.target)
     return replace(
-        record, replicas=record.target, target=(), moved_node=NO_NODE, left=(*record.left, *sorted(gone))
+        record,
+        replicas=record.target,
+        target=(),
+        moved_node=NO_NODE,
+        may_be_alone=False,
+        left=(*record.left, *sorted(gone)),
     )
 
 
-def next_change(
-    goal: Collection[int], members: Membership, intact: Collection[int], damaged: Collection[int] = ()
-) -> Change | None:
+def next_change(goal: Collection[int], members: Membership, intact: Collection[int]) -> Change | None:
     """Return the leader's next membership change towards `goal`, or None if there is none or it has to wait."""
     wanted, voters = set(goal), members.voters
     for node in sorted(members.learners - wanted):
@@ -114,7 +122,7 @@ def next_change(
     for node in sorted(wanted - voters):
         return Change(Step.ADD_LEARNER, node)
     for node in sorted(voters - wanted):
-        if not removal_obstacle(voters, node, intact, damaged):
+        if not removal_obstacle(voters, node, intact):
             return Change(Step.REMOVE, node)
     return None
 

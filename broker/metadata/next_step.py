@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from typing import NamedTuple
 
 from broker.metadata import desired, moves, succession
 from broker.metadata.cluster_view import node_names
@@ -36,6 +37,10 @@ class ClusterState:
     def is_leaving(self, node: int) -> bool:
         return node not in self.nodes or self.nodes[node].state == "leaving"
 
+    def damaged(self, group: int) -> set[int]:
+        """Return the nodes whose last heartbeat listed their replica as failed, damaged or being rebuilt."""
+        return {one.id for one in self.nodes.values() if group in one.damaged_groups}
+
 
 @dataclass(frozen=True, slots=True)
 class Step:
@@ -48,13 +53,39 @@ class Step:
     """The ranges into which `records` are to be split or merged. The caller allocates their ids."""
 
 
-def next_step(group: int, cluster: ClusterState, *, may_copy: bool = True) -> Step | None:
+def next_step(group: int, cluster: ClusterState, busy: Collection[int] = ()) -> Step | None:
     """Return the next step of a range, or None if it has its desired layout.
 
     Args:
-        may_copy: A merge or a reassignment may begin to copy a replica. Placement limits its own copies.
+        busy: The nodes to which no merge or reassignment may begin to copy. Placement limits its own copies.
     """
-    return _Range(group, cluster, may_copy).next_step()
+    return _Range(group, cluster, busy).next_step()
+
+
+class Stall(NamedTuple):
+    """Why a copy makes no progress."""
+
+    reason: str
+    target: int | None = None
+    """The node of the new replica, if the fault lies there."""
+
+
+def find_stall(group: int, cluster: ClusterState) -> Stall | None:
+    """Return what stops the running move of a range from adding its replica, or None if nothing is known to."""
+    node, report = cluster.ranges[group].moved_node, cluster.report_of(group)
+    if report is None or not cluster.is_live(report.leader):
+        return Stall("the range has no leader")
+    if not cluster.is_live(node) or not cluster.nodes[node].room_bytes:
+        return Stall(describe_node(cluster.nodes, node), node)
+    if node in report.learners and node not in report.responding:
+        return Stall("it does not respond to the leader", node)
+    if node in (damaged := cluster.damaged(group)):
+        return Stall("it has failed or is being rebuilt", node)
+    if not moves.has_majority({*report.voters, node}, {*report.intact, node}):
+        return Stall(f"{node_names(set(report.voters).difference(report.intact))} must catch up")
+    if (sources := set(report.intact) - {node}) and sources <= damaged:
+        return Stall(f"{node_names(sources)} must be repaired")
+    return None
 
 
 def describe_goal(record: RangeRecord) -> str:
@@ -76,10 +107,10 @@ def describe_goal(record: RangeRecord) -> str:
 class _Range:
     """The inputs of one call of `next_step`."""
 
-    def __init__(self, group: int, cluster: ClusterState, may_copy: bool) -> None:
+    def __init__(self, group: int, cluster: ClusterState, busy: Collection[int]) -> None:
         self.group = group
         self.cluster = cluster
-        self.may_copy = may_copy
+        self.busy = busy
         self.record = cluster.ranges[group]
 
     def next_step(self) -> Step | None:
@@ -94,11 +125,10 @@ class _Range:
                 return self._write(f"node {node} was removed with its replica", changed)
         report = self.cluster.report_of(self.group)
         if report is None or not self.cluster.is_live(report.leader):
-            return (
-                self._wait("waiting for a leader", record.holders)
-                if record.target or record.desired
-                else None
-            )
+            text = "waiting for a leader"
+            if damaged := self.cluster.damaged(self.group):
+                text += f"; the log is lost or damaged on {node_names(damaged)}"
+            return self._wait(text, record.holders) if record.target or record.desired else None
         if record.target:
             return self._continue_move(report)
         if changed := moves.forgotten(record, report.step, is_whole=report.all_have_membership):
@@ -167,8 +197,7 @@ class _Range:
     # Replica moves.
 
     def _removal_obstacle(self, voters: Collection[int], node: int, intact: Collection[int]) -> str:
-        damaged = [one.id for one in self.cluster.nodes.values() if self.group in one.damaged_groups]
-        return moves.removal_obstacle(voters, node, intact, damaged)
+        return moves.removal_obstacle(voters, node, intact, self.cluster.damaged(self.group))
 
     # fault point: reconciler.start-move
     def _start_move(self, wanted: Desired, report: LeaderStatus) -> Step:
@@ -178,7 +207,7 @@ class _Range:
         surplus = [node for node in record.replicas if node not in nodes]
         for node in missing:
             if cluster.is_live(node) and node not in record.left:
-                if wanted.is_requested and not self.may_copy:
+                if wanted.is_requested and node in self.busy:
                     return Step("waiting for other ranges to finish copying")
                 return self._write(f"adding a replica on node {node}", moves.started(record, node))
         needed, text = set(missing or nodes), f"waiting to add {node_names(missing)}"
@@ -217,12 +246,16 @@ class _Range:
             text = f"{'keeping' if should_stay else 'abandoning'} the replica on node {node}"
             return self._write(text, moves.reversed_move(record))
         if not should_stay:
-            return Step(
-                self._removal_obstacle(report.voters, node, report.intact)
-                or f"removing the replica on node {node}"
-            )
-        if node in report.learners and node not in report.responding:
-            return Step(f"waiting for the new replica on node {node}, which does not respond to the leader")
+            if obstacle := self._removal_obstacle(report.voters, node, report.intact):
+                return Step(obstacle)
+            if record.needs_both_voters and report.ready_step == record.step:
+                return self._write(
+                    f"{node_names(record.target)} may become the only voter",
+                    replace(record, may_be_alone=True),
+                )
+            return Step(f"removing the replica on node {node}")
+        if stall := find_stall(self.group, self.cluster):
+            return Step(f"waiting for the new replica on node {node}: {stall.reason}")
         return Step(f"copying to node {node}")
 
     # fault point: reconciler.is-indispensable

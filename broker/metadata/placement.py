@@ -107,6 +107,10 @@ class RangeView:
     """Its leader is the controller. Moving that cuts off admin requests, so it takes no part in leader balancing."""
     shards: int = 0
     """The number of coordinator shards in the range, or 0 for a topic's range."""
+    is_stalled: bool = False
+    """The copy to its new replica makes no progress."""
+    stalled_by: int | None = None
+    """The node of that replica, if the fault lies there."""
 
     @classmethod
     def of(cls, record: RangeRecord, report: LeaderStatus | None) -> RangeView:
@@ -269,6 +273,9 @@ class _Decision:
         self.down = {node.id for node in nodes if node.is_down or node.state == "away"}
         self.led = Counter(one.leader for one in ranges if one.leader is not None and not one.is_metadata)
         """The leaderships per node, including the moves decided so far."""
+        stalls = Counter(one.stalled_by for one in ranges if one.is_stalled)
+        self.stalling = {node for node in self.up if stalls[node] >= policy.max_copies}
+        """The nodes that get no further copy before they continue with those that they have."""
         self.moves: list[Move] = []
         self.leader_moves = 0
         self.touched: set[str] = set()
@@ -401,7 +408,7 @@ class _Decision:
                     ].append(one)
             elif not self._lacks_quorum(one):  # A copy that cannot proceed must not keep the others waiting.
                 for node in self.up.intersection(one.heading_for).difference(one.replicas):
-                    copies[one.cause] += 1
+                    copies[one.cause] += not one.is_stalled
                     self.room[node] -= self.size_of(one.name)
         staying = {
             node.id: node.rack
@@ -420,7 +427,7 @@ class _Decision:
             copies[cause] += 1
         for kind in kinds:
             if kind and (need := self._need(kind[0], costs)):
-                if copies["repair"] < self.policy.max_copies:
+                if copies["repair"] < self.policy.max_copies and self.stalling.issubset(kind[0].replicas):
                     self._wait(
                         kind, f"{need}, but no other node has room (disk space, limits.replicas_per_node)"
                     )
@@ -485,7 +492,7 @@ class _Decision:
         choices = []
         for kind in filter(None, kinds):
             one = kind[0]
-            for target in self.up - one.barred.union(one.replicas):
+            for target in self.up - one.barred.union(one.replicas, self.stalling):
                 is_low = self.nodes[target].is_disk_low
                 for gone in [None] if len(one.replicas) < one.wanted else one.replicas:
                     cost = costs.change(one.replicas, (*_less(one.replicas, gone), target), one.wanted)

@@ -100,6 +100,8 @@ class RangeRecord:
     """The layout that the range has yet to reach. Only reassignments come in numbers, in partition order."""
     failed_merge: str = ""
     """Why the range's last merge was given up."""
+    may_be_alone: bool = False
+    """In a move from two replicas to one: the staying replica may have become the only voter."""
 
     @classmethod
     def of(cls, value: Any) -> RangeRecord:
@@ -132,6 +134,18 @@ class RangeRecord:
         if self.lost:
             return frozenset()
         return frozenset((*self.replicas, self.moved_node) if self.target else self.replicas)
+
+    @property
+    def needs_both_voters(self) -> bool:
+        """Whether the range has two replicas, of which the leader may not remove one yet."""
+        return len(self.replicas) == 2 and not self.may_be_alone
+
+    @property
+    def configurations(self) -> tuple[frozenset[int], ...]:
+        """The sets of voters that may be in effect. A move that was reversed may have taken effect before that."""
+        if not self.target or (self.needs_both_voters and self.moved_node in self.replicas):
+            return (frozenset(self.replicas),)
+        return self.holders, self.holders - {self.moved_node}
 
     @property
     def replica_set(self) -> ReplicaSet:

@@ -33,7 +33,7 @@ class LeaderRelay:
     """A `broker.api.forwarding.Relay` that has one request at a time in each of its tunnels.
 
     Args:
-        leader: Returns the controller's node id; None if it is unknown or this node.
+        leader: Returns the controller's node id, or that of a node that forwards to it; None if there is neither.
         connect: Opens a tunnel to a node. Raises OSError.
     """
 

@@ -39,6 +39,8 @@ class LeaderStatus(Struct, frozen=True, array_like=True):
     """The voters and learners that respond to the leader."""
     intact: tuple[int, ...] = ()
     """Those of `responding` that have caught up. See `Leadership.intact`."""
+    ready_step: int = -1
+    """The `RangeRecord.step` for which the leader is ready to become the only voter."""
 
 
 class AllLeaders(PeerMessage, frozen=True, tag=20):

@@ -47,6 +47,8 @@ class HostedReplica:
         """The metadata index of `record`."""
         self.confirmed_step = (0, 0)
         """(term, `RangeRecord.step`) of the last move after which a barrier has confirmed this node as the leader."""
+        self.ready_step = -1
+        """As in `LeaderStatus`."""
         self.stage = Stage.MAKING
         self.range: RangeGroup | None = None
         self.replica_waiters: ReplicaWaiters | None = None

@@ -24,7 +24,8 @@ from storage.io.clock import Paced, Scheduler
 
 log = logging.getLogger("sealog")
 
-POLL_MS: Final = 20
+RETRY_MS: Final = 20
+"""The pause before a stopping node repeats the transfers that have failed."""
 STOP_TIMEOUT_MS: Final = 5_000
 """How long a stopping node tries to transfer its leaderships. A group that it still leads then needs an election."""
 
@@ -103,6 +104,7 @@ class Leaderships:
             led = self._view.led(hosted)
             if self._announced.get(group) != led:
                 self._announced[group] = leaders[group] = led
+                self._leaders.note_term(group, led.term)
         if self._changed:
             self._announcements.wake()
         if leaders or ended:
@@ -187,7 +189,7 @@ class Leaderships:
             and group.raft.leadership is leadership
             and leadership.transfer_target is not None
         ):
-            await sleep(self._scheduler, POLL_MS)
+            await group.changed()
 
     async def transfer_all_leaderships(self) -> None:
         """Transfer all leaderships because this node is stopping.
@@ -216,7 +218,7 @@ class Leaderships:
                 completion(partial(self.transfer_leadership, number, target))
                 for number, target in targets.items()
             )
-            await sleep(self._scheduler, POLL_MS)
+            await sleep(self._scheduler, RETRY_MS)
 
     def _awaits_election(self) -> bool:
         """Return whether this node is a candidate in a Raft group while another node is up.

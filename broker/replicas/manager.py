@@ -236,7 +236,7 @@ class ReplicaManager:
         """
         group, record = self._host.groups.get(hosted.number), hosted.record
         if group is not None and group.failure is None:
-            is_confirmed_alone = self._has_passed_barrier and 1 in (len(record.replicas), len(record.goal))
+            is_confirmed_alone = self._has_passed_barrier and 1 in map(len, record.configurations)
             is_listed = self._node_id in record.replicas
             group.set_candidacy(
                 may_campaign=(is_listed or self._node_id in record.holders) and not self._is_stopping,
@@ -439,7 +439,7 @@ class ReplicaManager:
                 return
             self.hosted.pop(group, None)
             self._losses.forget(group)
-            self.changes.note(group)
+            self._on_replica_changed(group)
             self._loader.on_replica_deleted()
             self._delete_files(group, FIRST_RETRY_MS)
             if group not in self._records and self._hard_states.has_left(group):
@@ -458,6 +458,7 @@ class ReplicaManager:
                 self._scheduler.call_later(CLEANING_POLL_MS, deleted, error)
                 return
             self.deleting.remove(group)
+            self._events.on_change()
             if self._is_closed:
                 return
             if group in self.hosted:
@@ -487,7 +488,8 @@ class ReplicaManager:
 
     def stored_term(self, group: int) -> int:
         """Return the term in a range's hard state, which is known before its replica is open. 0 if there is none."""
-        return 0 if self.has_dropped(group) else self._hard_states.state(group).term
+        states = self._hard_states
+        return states.state(group).term if group in states and not states.has_left(group) else 0
 
     def led(self) -> list[HostedReplica]:
         """Return the replicas that this node leads."""

@@ -13,15 +13,15 @@ from typing import Final
 
 from broker.metadata.layout_policy import Arranged
 from broker.peers.ranges import SealRequest, SealResponse, SealStatus
+from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.topics import RangeTopics, ReplicatedTopic
 from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
-from raftish.tasks import TaskScope, TimedOut, sleep, timeout
+from raftish.tasks import TaskScope, TimedOut, timeout
 from storage.io.clock import Scheduler
 from wire.errors import ErrorCode, KafkaError
 
-POLL_MS: Final = 10
 _RETRY: Final = Retry(first_ms=100, max_ms=200, max_attempts=10)
 """A client waits for these calls, so they must find a new leader soon after its election."""
 TIMEOUT_MS: Final = 30_000
@@ -31,9 +31,9 @@ class SealHandler:
     """Serves `SealRequest` at the leader of a range."""
 
     def __init__(
-        self, scheduler: Scheduler, replica_manager: ReplicaManager, rpc: RpcEndpoint, tasks: TaskScope
+        self, changes: NodeChanges, replica_manager: ReplicaManager, rpc: RpcEndpoint, tasks: TaskScope
     ) -> None:
-        self._scheduler = scheduler
+        self._changes = changes
         self._replica_manager = replica_manager
         rpc.serve(SealRequest, lambda peer, request, respond: tasks.spawn(self._serve(request, respond)))
 
@@ -67,8 +67,8 @@ class SealHandler:
             if segment is None or segment.state == "SEALED":  # retention may have deleted it already
                 return SealResponse(SealStatus.SEALED)
             if segment is replica.active and not replica.roll():
-                return None  # The disk is full, for example. Polling here would outlast the request.
-            await sleep(self._scheduler, POLL_MS)
+                return None  # The disk is full, for example. Waiting here would outlast the request.
+            await self._changes.wait()
         return None
 
 

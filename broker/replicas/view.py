@@ -19,7 +19,7 @@ from broker.metadata.cluster_view import (
     RangeStatus,
     ReplicaWait,
 )
-from broker.metadata.leaders import Leaders
+from broker.metadata.leaders import Leaders, recorded_epoch
 from broker.metadata.records import overlapping
 from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
@@ -35,6 +35,7 @@ from raftish.host.host import Host
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
 from txn.participant.partition import Partition
+from txn.store import MetaStore
 from wire.errors import ErrorCode
 
 
@@ -70,7 +71,9 @@ class RangesView:
         topics: RangeTopics,
         replica_manager: ReplicaManager,
         leaders: Leaders,
+        metadata: MetaStore,
     ) -> None:
+        self._metadata = metadata
         self.members = members
         self.node_id = members.node_id
         self.has_peers = members.has_peers
@@ -80,7 +83,7 @@ class RangesView:
         self._topics = topics
         self.group_of = topics.group_of
         self._replica_manager = replica_manager
-        self._leaders = leaders
+        self.leaders = leaders
         self.is_failing_over = host.is_failing_over
         self._default_factor = topics.config.default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
@@ -261,9 +264,16 @@ class RangesView:
         epoch = known.epoch
         if leader == NO_NODE:
             # Never -1, on which clients forget the epoch that they know. They ignore one that is merely too low.
-            stored = self._replica_manager.stored_term(group)
-            epoch = max(epoch, stored, self._leaders.last_term(group), self._topics.ranges[group].base_term)
+            epoch = max(epoch, self._last_epoch(group))
         return Leadership(leader, epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
+
+    def _last_epoch(self, group: int) -> int:
+        return max(
+            self._replica_manager.stored_term(group),
+            self.leaders.last_term(group),
+            recorded_epoch(self._metadata, group),
+            self._topics.ranges[group].base_term,
+        )
 
     def _never_had_a_leader(self, group: int) -> bool:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
@@ -274,8 +284,7 @@ class RangesView:
         if replica is not None:
             return not replica.last_index
         return (
-            max(self.of_group(group).epoch, self._replica_manager.stored_term(group))
-            <= self._topics.ranges[group].base_term
+            max(self.of_group(group).epoch, self._last_epoch(group)) <= self._topics.ranges[group].base_term
         )
 
     def of_group(self, group: int) -> Leadership:
@@ -283,7 +292,7 @@ class RangesView:
         record = self._topics.ranges.get(group)
         if record is None:
             return self._no_leader
-        led = self._leaders.get(group)
+        led = self.leaders.get(group)
         hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and (joined := hosted.raft_group) is not None:
             raft = joined.raft
@@ -303,7 +312,7 @@ class RangesView:
         """Return the leader of a range, or None if none is known."""
         joined = self._joined(group)
         if joined is not None and group in self._topics.ranges:
-            raft, led = joined.raft, self._leaders.get(group)
+            raft, led = joined.raft, self.leaders.get(group)
             # The usual case, which the commit protocol meets for every message: a follower that knows its leader.
             if raft.leader not in (None, self.node_id) and (led is None or led.term <= raft.term):
                 return raft.leader
@@ -338,7 +347,7 @@ class RangesView:
         hosted = self._replica_manager.hosted.get(group)
         if hosted is not None and hosted.range is not None and hosted.range.leads:
             return self.led(hosted)
-        report = self._leaders.get(group)
+        report = self.leaders.get(group)
         # Peers may still repeat what this node reported in an earlier term.
         return report if report is not None and report.leader != self.node_id else None
 
@@ -376,6 +385,7 @@ class RangesView:
             raft.loss_term if replica.is_retired else 0,
             tuple(sorted(raft.leadership.responding())) if raft.leadership is not None else (),
             tuple(sorted(raft.leadership.intact())) if raft.leadership is not None else (),
+            hosted.ready_step,
         )
 
     def _in_sync(self, group: Group) -> tuple[int, ...]:

@@ -313,6 +313,7 @@ class Leadership:
         now_ms = self._raft.now_ms
         if self.transfer_target is not None and now_ms >= self._transfer_deadline_ms:
             self.transfer_target = None
+            self._round_wanted = True  # The driver learns of it from the next output.
         # Heartbeats are aligned to the clock, so that all groups of a node send theirs in the same tick.
         beat = now_ms // self._config.heartbeat_ms
         if beat != self._last_beat:

@@ -180,7 +180,7 @@ class RebuildDriver:
         }
         states = await self._collect({number: self._others(record) for number, record in records.items()})
         for number, record in records.items():
-            self._resume(number, states[number], self._others(record), (record.replicas, record.goal))
+            self._resume(number, states[number], self._others(record), record.configurations)
 
     def _others(self, record: RangeRecord) -> set[int]:
         """The other nodes that are members of the range's Raft group, or may still act as members."""
@@ -227,7 +227,7 @@ class RebuildDriver:
         except TimedOut:
             return None
         number, record, node_id = hosted.number, hosted.record, self._rpc.node_id
-        others, configurations = self._others(record), (record.replicas, record.goal)
+        others, configurations = self._others(record), record.configurations
         committed = hosted.replica.commit_index if hosted.replica is not None else 0
         states = (await self._collect({number: others}, is_rebuilding=hosted.replica is None))[number]
         own = self._hard_states.state(number)
@@ -316,7 +316,7 @@ class RebuildDriver:
             raft.term,
             raft.loss_term,
             raft.log.last_durable_entry,
-            is_damaged=hosted is not None and hosted.damage is not None,
+            is_damaged=hosted is not None and hosted.is_faulty,
             configurations=() if hosted else tuple(tuple(sorted(one.voters)) for one in memberships),
             leads=raft.is_leader and raft.log.last_durable_entry[0] == raft.term,
         )

@@ -8,22 +8,23 @@ and a Raft heartbeat carries the commit index only as far as the follower has ac
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final
+from typing import Final, Protocol
 
 from broker.peers.membership import CommitIndexRequest, CommitIndexResponse
 from broker.replicas.raft.metadata_group import MetadataGroup, Role
-from raftish.net.rpc import Respond, Retry, RpcEndpoint
-from raftish.tasks import Future, next_iteration, sleep
+from raftish.net.rpc import Respond, Retry, RpcEndpoint, RpcFailed
+from raftish.tasks import Future, TaskScope, TimedOut, next_iteration, sleep, timeout
 from storage.io.clock import Scheduler
 
-POLL_MS: Final = 2
-LEADER_POLL_MS: Final = 50
-SOLE_MEMBER_POLL_MS: Final = 1
 MAX_APPLY_MS: Final = 2_000
 """How long to wait for committed entries to arrive."""
 _RETRY: Final = Retry(first_ms=50, max_ms=200, max_attempts=12)
 
 Done = Callable[[bool], None]
+
+
+class Members(Protocol):
+    def controller_id(self) -> int | None: ...
 
 
 class MetadataBarrier:
@@ -34,12 +35,13 @@ class MetadataBarrier:
         scheduler: Scheduler,
         rpc: RpcEndpoint,
         metadata: MetadataGroup,
-        leader: Callable[[], int | None],
+        members: Members,
     ) -> None:
         self._scheduler = scheduler
         self._rpc = rpc
         self._metadata = metadata
-        self._leader = leader
+        self._leader = members.controller_id
+        self._tasks = TaskScope()
         self._current: list[Done] = []
         self._next: list[Done] = []
         """The waits that began after the current request was sent, so its response may be too old for them."""
@@ -64,7 +66,9 @@ class MetadataBarrier:
                 self.wait(has_caught_up.set_result)
                 if await has_caught_up:
                     return
-            await sleep(self._scheduler, SOLE_MEMBER_POLL_MS if is_sole_member else LEADER_POLL_MS)
+                await sleep(self._scheduler, _RETRY.first_ms)
+            else:
+                await self._metadata.group.changed()
 
     def _answer(self, peer: int, request: CommitIndexRequest, respond: Respond[CommitIndexResponse]) -> None:
         def confirmed(error: Exception | None) -> None:
@@ -78,22 +82,21 @@ class MetadataBarrier:
     def _start(self) -> None:
         if self._next and not self._current:
             self._current, self._next = self._next, []
-            self._rpc.start_call(self._leader, CommitIndexRequest(), self._on_index, _RETRY)
+            self._tasks.spawn(self._run())
 
-    def _on_index(self, response: CommitIndexResponse | None) -> None:
-        if response is None:
+    async def _run(self) -> None:
+        try:
+            response = await self._rpc.call(self._leader, CommitIndexRequest(), _RETRY)
+            await timeout(self._scheduler, MAX_APPLY_MS, self._wait_until_applied(response.index))
+        except (RpcFailed, TimedOut):
             self._finish(False)
         else:
-            self._await_applied(response.index, self._scheduler.monotonic_ms() + MAX_APPLY_MS)
+            self._finish(True)
 
-    def _await_applied(self, index: int, deadline_ms: int) -> None:
-        if self._metadata.replicated.applied_lsn >= index:
-            # Deferred, so that the watches first deliver the records that were just applied.
-            self._scheduler.call_soon(self._finish, True)
-        elif self._scheduler.monotonic_ms() > deadline_ms:
-            self._finish(False)
-        else:
-            self._scheduler.call_later(POLL_MS, self._await_applied, index, deadline_ms)
+    async def _wait_until_applied(self, index: int) -> None:
+        while self._metadata.replicated.applied_lsn < index:
+            await self._metadata.group.changed()
+        await next_iteration(self._scheduler)  # The watches first deliver the records that were just applied.
 
     def _finish(self, has_caught_up: bool) -> None:
         waiting, self._current = self._current, []

@@ -119,6 +119,10 @@ class PeerLinks:
     def _is_silent(self, link: _Link) -> bool:
         return link.silent_ticks > self._max_silent_ticks
 
+    def next_hop(self, peer: int) -> int:
+        """Return the node that forwards to `peer`, or `peer` itself if none does."""
+        return self._routes.get(peer, peer)
+
     # Sending.
 
     def send(self, peer: int, messages: Sequence[tuple[int, Message]]) -> None:

@@ -134,7 +134,7 @@ def test_a_cancellation_restores_the_first_replicas_even_while_the_new_node_is_d
 def test_a_cancellation_at_any_step_restores_the_first_replicas(three: Deployment) -> None:
     three.create("t", assignment=[[0]])
     cancelled = 0
-    for delay_ms in range(0, 750, 125):
+    for delay_ms in range(0, 160, 20):
         (source,) = three.replicas("t")[0]
         target = (source + 1) % 3
         assert reassign(three, {0: [target]}) == [OK]

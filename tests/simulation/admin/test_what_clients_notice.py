@@ -113,6 +113,32 @@ def test_leader_epoch_in_metadata_never_goes_back(nodes, reshapes):
     assert min(watch.epochs.values()) > (100 if reshapes else 1)
 
 
+def test_restarted_nodes_know_the_leader_epoch_of_a_range_whose_replicas_are_down():
+    brokers = Deployment(3)
+    cluster = brokers.cluster
+    brokers.create("t", assignment=[[2]])
+    brokers.advance(500)
+    epoch = brokers.metadata("t", 0).partitions[0].leader_epoch
+    for node in range(3):
+        cluster.cut_power(node)
+    for node in range(2):
+        cluster.start(node)
+    cluster.run_until(lambda: all(one.has_started for one in cluster.members.values()))
+    assert [cluster.leader("t", 0, asking=node) for node in range(2)] == [(-1, epoch)] * 2
+
+
+def test_request_reaches_the_controller_through_a_third_node():
+    cluster = Deployment(3).cluster
+    controller = cluster.controller().node_id
+    node = (controller + 1) % 3
+    cluster.cut |= {(node, controller), (controller, node)}
+    cluster.advance(3_500)
+    assert cluster.controller().node_id == controller
+    topics = [{"name": "t", "num_partitions": 1, "replication_factor": 3}]
+    answer = cluster.ask(node, ApiKey.CREATE_TOPICS, 7, topics=topics, timeout=1_000)
+    assert answer.topics[0].error_code is ErrorCode.none
+
+
 def listed_brokers(brokers, node):
     return [one.node_id for one in brokers.client(node).ask(ApiKey.METADATA, 9, topics=()).brokers]
 

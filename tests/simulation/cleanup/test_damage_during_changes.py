@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from broker.metadata import desired, moves
@@ -18,7 +20,7 @@ from tests.simulation.cleanup.test_rebuild import (
     lose_replica,
     roles,
 )
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_ranges import SimRanges, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout
 
 
@@ -31,9 +33,12 @@ def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None) -> None:
     assert member.node.controller.reconciler.apply(Step("test", {group: record}))
 
 
+@pytest.mark.parametrize("age_ms", [0, 2 * HEARTBEAT_MS])
 @pytest.mark.parametrize("has_begun", [False, True])
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
-def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(role: int, has_begun: bool) -> None:
+def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(
+    role: int, has_begun: bool, age_ms: int
+) -> None:
     cluster, writer = cluster_with_records(factor=2, scrub_bytes_per_second=1 << 20)
     group, damaged, undamaged = group_of(cluster), roles(cluster)[role], roles(cluster)[1 - role]
     manager = cluster.members[damaged].replica_manager
@@ -42,7 +47,7 @@ def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(role: int,
     manager.repairs_damage = False  # A full disk, or a former member that is down, delays a repair too.
     flip(cluster, damaged, manager.replica_of(group).directory, ".seg", HEADER_BLOCK_BYTES + 100)
     cluster.run_until(lambda: manager.hosted[group].damage)
-    cluster.advance(2 * HEARTBEAT_MS)
+    cluster.advance(age_ms)
 
     move_to(cluster, damaged, moving=undamaged if has_begun else None)
     cluster.advance(2_000)
@@ -51,6 +56,43 @@ def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(role: int,
 
     manager.repairs_damage = True
     cluster.run_until(lambda: cluster.controller().topics.ranges[group].replicas == (damaged,))
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_a_move_to_one_replica_survives_the_wipe_of_that_replica(role: int) -> None:
+    cluster, writer = cluster_with_records(factor=2)
+    group, staying, leaving = group_of(cluster), roles(cluster)[role], roles(cluster)[1 - role]
+    cluster.controller().transfer_leadership(leaving)
+    cluster.run_until(lambda: cluster.members[leaving].node.controller)
+    cluster.cut_power(staying)
+    move_to(cluster, staying, moving=leaving)
+    cluster.replace_disk(staying)
+    cluster.run_until(lambda: cluster.members[leaving].topics.ranges[group].replicas == (staying,), 20_000)
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize("is_wiped", [False, True])
+def test_a_removal_is_reversed_after_the_sole_voter_has_committed_alone(is_wiped: bool) -> None:
+    cluster, writer = cluster_with_records(factor=2)
+    group, (staying, leaving) = group_of(cluster), roles(cluster)
+    member, raft = cluster.members[leaving], cluster.members[staying].host.groups[group].raft
+    cluster.controller().transfer_leadership(leaving)
+    cluster.run_until(lambda: member.node.controller)
+    with mock.patch.object(moves, "settled", return_value=None):
+        move_to(cluster, staying)
+        cluster.run_until(lambda: raft.is_alone)
+        write_more([writer], 1)
+        cluster.cut_power(staying)
+        record = moves.reversed_move(member.topics.ranges[group])
+        assert member.node.controller.reconciler.apply(Step("test", {group: record}))
+    with mock.patch.object(moves, "reversed_move", lambda record: record):
+        if is_wiped:
+            cluster.replace_disk(staying)
+            cluster.run_until(lambda: group in cluster.members[staying].rebuilds.without_source, 10_000)
+            return
+        cluster.start(staying)
+        cluster.run_until(lambda: cluster.members[staying].view.group_has_committed_in_term(group), 10_000)
     assert_nothing_is_lost(cluster, writer)
 
 

@@ -29,6 +29,7 @@ from tests.simulation.cluster.harness.sim_ranges import Operator, SimRanges, Wri
 from tests.simulation.cluster.mutants.move_mutants import PLANTED, WITHIN
 from tests.simulation.detection import must_be_found
 from tests.support.campaigns import campaign_size
+from tests.support.sim.deployment import Deployment
 from tests.support.sim.disk import SimDisk
 from tests.support.sim.loop import SimScheduler
 from tests.support.sim.node import batch
@@ -628,3 +629,39 @@ def test_node_that_was_removed_after_a_clean_stop_shuts_down_when_it_returns():
     cluster.run_until(lambda: is_removed(cluster.controller().metadata.view, node))
     cluster.start(node, reboot=False)
     cluster.run_until(lambda: cluster.removed == {node}, max_ms=10_000)
+
+
+@pytest.mark.parametrize("cause", ["reassignment", "repair"])
+def test_stalled_copies_hold_up_only_the_moves_to_their_node(cause):
+    brokers = Deployment(3)
+    cluster = brokers.cluster
+    for number in range(6):
+        brokers.create(f"t{number}", assignment=[[0]])
+    cluster.whole()
+    member = cluster.controller()
+    ranges, controller = member.topics.ranges, member.node.controller
+    *first, fifth, last = topic_ranges(member)
+    for group in (*first, fifth, last):
+        cluster.disks[1].fail("create", directory(group), times=1_000)
+
+    def reassign(group, node):
+        records = desired.reassigned({group: ranges[group]}, {0: (node,)})
+        assert controller.reconciler.apply(next_step.Step("test", records))
+
+    for group in first:
+        if cause == "reassignment":
+            reassign(group, 1)
+        else:
+            place(cluster, group, [1])
+    cluster.run_until(lambda: all(ranges[group].target for group in first))
+    if cause == "reassignment":
+        reassign(fifth, 1)
+        reassign(last, 2)
+    else:
+        cluster.drain(0)
+    cluster.run_until(lambda: ranges[last].replicas == (2,), max_ms=15_000)
+    assert 1 not in ranges[fifth].holders
+    assert (
+        str(cluster.controller().node.controller.changes()).count("waiting for the new replica on node 1")
+        == 4
+    )

@@ -161,11 +161,11 @@ class ClusterMachine(Machine):
     # -- `broker.api.forwarding.Relay`
 
     def ask(self, frame: bytes, done: Callable[[bytes | None], None]) -> None:
-        controller = self.member.remote_controller()
+        controller = self.member.route_to_controller()
         if controller is None:
             self.process.call_soon(done, None)
             return
-        there = self._other(self.member.view.controller())
+        there = self._other(controller)
         asker, asked = self.process, there.process
         is_over = False
 
@@ -188,7 +188,7 @@ class ClusterMachine(Machine):
                 )
 
         def look() -> None:
-            if not (asked.alive and there.serving) or self.member.remote_controller() != controller:
+            if not (asked.alive and there.serving) or self.member.route_to_controller() != controller:
                 end(None)
             elif not is_over:
                 asker.call_later(1000 * POLL_S, look)

@@ -1,14 +1,14 @@
 """Explores every state of a layout change on four nodes. See docs/internals/model-checking.md, "The reconciler".
 
 `next_step`, `placement.decide`, `moves.next_change` and the requests are the real ones. A Raft group is abstract: its
-membership changes atomically, and a replica has the whole log or nothing.
+membership changes atomically, and a replica has the whole log, a damaged one or none.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator
-from dataclasses import fields
+from dataclasses import fields, replace
 from functools import cache, cached_property
 from typing import NamedTuple
 
@@ -21,6 +21,8 @@ from raftish.core.membership import Change, Membership, Step
 from wire.errors import KafkaError
 
 NODES = (0, 1, 2, 3)
+MAX_MOVES = 24
+"""Per range. `RangeRecord.step` counts them, so a cycle of moves would never repeat a state."""
 
 
 class Record(RangeRecord):
@@ -39,10 +41,17 @@ class Range(NamedTuple):
     members: Membership
     leader: int | None
     has_log: frozenset[int]
-    known: tuple[int, tuple[int, ...]]
-    """The step and the goal that the leader has applied. They may be behind the record."""
+    known: tuple[int, tuple[int, ...], bool]
+    """The `instructions` that the leader has applied. They may be behind the record."""
     report: LeaderStatus | None = None
     """What the controller has last received."""
+    damaged: frozenset[int] = frozenset()
+    reported_damage: frozenset[int] = frozenset()
+    """`damaged` as of the last heartbeats."""
+
+
+def instructions(record):
+    return record.step, record.goal, record.needs_both_voters
 
 
 class World(NamedTuple):
@@ -104,7 +113,7 @@ def _nodes(states, down, dead):
 def new_range(record, leader):
     record = Record(*(getattr(record, one.name) for one in fields(record)))
     voters = frozenset(record.replicas)
-    return Range(record, Membership(voters), leader, voters, (record.step, record.goal))
+    return Range(record, Membership(voters), leader, voters, instructions(record))
 
 
 def is_majority(nodes, voters):
@@ -122,10 +131,23 @@ def can_elect(one, down):
 # What the nodes do.
 
 
+def leaders_change(one, down):
+    """Like `RangeMembership`, which asks the replicas about damage before a removal."""
+    intact = one.has_log - down
+    change = moves.next_change(one.known[1], one.members, intact)
+    if change is None or moves.removal_obstacle(one.members.voters, change.node, intact, one.damaged):
+        return None
+    return change
+
+
+def awaits_record(one, change):
+    return change is not None and one.known[2] and one.members.voters - {one.leader} == {change.node}
+
+
 def true_report(one, down):
     if one.leader is None:
         return None
-    (step, goal), members = one.known, set(one.members)
+    (step, goal, _), members = one.known, set(one.members)
     intact = members & one.has_log - down
     is_done = moves.is_done(goal, one.members) and members - intact <= set(one.record.replicas)
     return LeaderStatus(
@@ -141,25 +163,35 @@ def true_report(one, down):
         is_retired=bool(one.record.becomes),
         responding=tuple(sorted(members - down)),
         intact=tuple(sorted(intact)),
+        ready_step=step if awaits_record(one, leaders_change(one, down)) else -1,
     )
 
 
 def without_delay(one, down):
-    one = one._replace(known=(one.record.step, one.record.goal))
+    one = one._replace(known=instructions(one.record))
     return one._replace(report=true_report(one, down))
 
 
 def range_steps(one, down):
     """Yield (description, changed fields) for everything that the replicas of one range can do next."""
     record, voters, intact = one.record, one.members.voters, one.has_log - down
-    current = record.step, record.goal
+    current, sources = instructions(record), voters & intact - one.damaged
+    assert record.step <= MAX_MOVES, "R3: the moves never end"
+    assert voters in record.configurations, f"R2: a rebuild would not allow for the voters {set(voters)}"
+    if one.reported_damage != one.damaged:
+        yield "a heartbeat arrives", {"reported_damage": one.damaged}
     if (report := true_report(one, down)) != one.report:
-        yield "the report arrives", {"report": report}
+        # It may overtake the news of damage, but not that of a repair, which would make the states infinite.
+        yield "the report arrives", {"report": report, "reported_damage": one.reported_damage & one.damaged}
     for node in set(record.left).difference(record.dropped, down):
         assert node not in one.members, f"R2: node {node} deletes its replica while it is a member"
         yield (
             f"node {node} deletes its replica",
-            {"record": moves.dropped(record, node), "has_log": one.has_log - {node}},
+            {
+                "record": moves.dropped(record, node),
+                "has_log": one.has_log - {node},
+                "damaged": one.damaged - {node},
+            },
         )
     if one.leader is None:
         for node in voters & intact if can_elect(one, down) else ():
@@ -167,16 +199,21 @@ def range_steps(one, down):
         return
     if one.known != current:
         yield "the leader applies the record", {"known": current}
-    for node in record.holders.intersection(one.members) - one.has_log - down:
+    for node in one.damaged - down if sources else ():
+        yield f"node {node} is repaired", {"damaged": one.damaged - {node}}
+    for node in record.holders.intersection(one.members) - one.has_log - down if sources else ():
         yield f"node {node} catches up", {"has_log": one.has_log | {node}}
-    change = moves.next_change(one.known[1], one.members, intact)
+    change = leaders_change(one, down)
     if change == Change(Step.REMOVE, one.leader):
-        for node in voters & intact - {one.leader}:
+        for node in sources - {one.leader}:
             yield f"node {node} gets the leadership", {"leader": node, "known": current}
-    elif change is not None:
+    elif change is not None and not awaits_record(one, change):
         members = one.members.changed(change)
         assert members.voters == voters or is_majority(intact, members.voters), (
             f"R2: {change} leaves no intact majority"
+        )
+        assert members.voters >= voters or members.voters & sources, (
+            f"R2: {change} leaves only damaged replicas"
         )
         yield str(change), {"members": members}
 
@@ -184,9 +221,11 @@ def range_steps(one, down):
 def cluster_state(world):
     ranges = {group: one.record for group, one in world.ranges}
     changing = [group for group, record in ranges.items() if record.becomes]
-    return ClusterState(
-        ranges, changing, world.nodes(), {group: one.report for group, one in world.ranges}.get
-    )
+    nodes = dict(world.nodes())
+    for group, one in world.ranges:
+        for node in one.reported_damage & nodes.keys():
+            nodes[node] = replace(nodes[node], damaged_groups=nodes[node].damaged_groups | {group})
+    return ClusterState(ranges, changing, nodes, {group: one.report for group, one in world.ranges}.get)
 
 
 class Search:
@@ -326,6 +365,17 @@ def wipe(world: World) -> Successors:
             after = after.with_range(group, has_log=one.has_log - {node})
         if all(one.has_log & one.members.voters for _, one in after.ranges):
             yield f"node {node} is wiped", _after_failure(after, node)
+
+
+def damage(world: World) -> Successors:
+    """Any replica finds a damaged segment, unless it is the only voter with the log."""
+    for group, one in world.ranges:
+        for node in one.has_log - world.down:
+            if one.members.voters & one.has_log - one.damaged - {node}:
+                yield (
+                    f"{one.record.name}: node {node} is damaged",
+                    world.with_range(group, damaged=one.damaged | {node}),
+                )
 
 
 def new_controller(world: World) -> Successors:

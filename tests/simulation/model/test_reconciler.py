@@ -12,6 +12,7 @@ from tests.simulation.model.layout_model import (
     Search,
     World,
     crash,
+    damage,
     merge,
     new_controller,
     new_range,
@@ -32,6 +33,7 @@ REQUESTS = {
     "move the only replica": (["0", "1"], reassign(dict.fromkeys((0, 1), (2,)))),
     "split off": (["0"], reassign({1: (1,)})),
     "fewer replicas": (["012"], set_factor(2)),
+    "one replica": (["01"], set_factor(1)),
     "more replicas": (["0"], set_factor(3)),
 }
 FAULTS = {
@@ -39,6 +41,7 @@ FAULTS = {
     "a node is lost and removed": (crash, remove_failed),
     "a restart": (crash, restart),
     "a wipe and a failure": (wipe, crash),
+    "damage": (damage,),
     "a reassignment that is cancelled": (
         reassign(dict.fromkeys((0, 1), (2, 3))),
         reassign(dict.fromkeys((0, 1))),
@@ -66,7 +69,7 @@ def cases():
         for faults in FAULTS:
             if "cancelled" in faults and request in ("merge", "drain", "split off"):
                 continue  # These have too many states.
-            is_quick = faults == "a wipe and a new controller" or request == "fewer replicas"
+            is_quick = faults == "a wipe and a new controller" or request in ("fewer replicas", "one replica")
             yield pytest.param(request, faults, marks=() if is_quick else pytest.mark.soak)
 
 
@@ -89,6 +92,15 @@ def test_planted_removal_without_the_safety_check_is_detected():
         pytest.raises(AssertionError, match=r"^R2"),
     ):
         explore(*REQUESTS["fewer replicas"], wipe)
+
+
+def test_planted_removal_that_ignores_damage_is_detected():
+    check = moves.removal_obstacle
+    with (
+        mock.patch.object(moves, "removal_obstacle", lambda *arguments: check(*arguments[:3])),
+        pytest.raises(AssertionError, match=r"^R2.*only damaged"),
+    ):
+        explore(*REQUESTS["one replica"], damage)
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ from raftish.tasks import (
     Task,
     TaskScope,
     TimedOut,
+    any_of,
     completion,
     gather,
     next_iteration,
@@ -233,3 +234,15 @@ def test_awaiting_asyncio_is_an_error():
 
     with pytest.raises(TypeError, match="can only await"):
         Task(flow()).result()
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_any_of_leaves_no_waiter_behind(is_cancelled):
+    one, other = Signal(), Signal()
+    first = any_of(one.wait(), other.wait())
+    assert not first.is_done
+    if is_cancelled:
+        first.cancel()
+    one.notify()
+    assert (first.is_done, first.is_cancelled) == (True, is_cancelled)
+    assert not other._waiters

@@ -42,7 +42,7 @@ class Relay:
 
     def _ask(self, frame, done):
         member = self.cluster.members.get(self.node)
-        leader = member.view.controller() if member is not None else None
+        leader = member.links.next_hop(member.view.controller()) if member is not None else None
         there = self.cluster.members.get(leader)
         if there is None or there is member or (self.node, leader) in self.cluster.cut:
             done(None)

@@ -335,7 +335,7 @@ def test_deleting_the_topic_cancels_the_merge():
 
 
 def test_merge_request_that_times_out_reports_progress():
-    with mock.patch.object(layout_requests, "TIMEOUT_MS", 300):
+    with mock.patch.object(layout_requests, "TIMEOUT_MS", 30):
         cluster, _ = world(93, 5, 3, 6)
         answer = layout(cluster, "merge", "t", first=0, last=5)
         assert answer.error == ErrorCode.request_timed_out, answer

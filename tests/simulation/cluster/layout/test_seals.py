@@ -13,6 +13,7 @@ import pytest
 from broker.peers.ranges import SealResponse, SealStatus
 from broker.replicas import seals
 from storage.log.replicated.replica import RangeReplica
+from tests.simulation.actors.actor import produce_fields
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, Writer, write_more
 from tests.simulation.cluster.harness.sim_reshapes import AtRandomMoments, Reshaper, layout, spans
 from tests.simulation.cluster.harness.sim_transactors import (
@@ -26,6 +27,8 @@ from tests.simulation.cluster.harness.sim_transactors import check as check_tran
 from tests.support.campaigns import campaign_size
 from tests.support.fault_points import fault_point
 from tests.support.peer_messages import peer_message
+from tests.support.sim.node import batch
+from wire.apis import ApiKey
 from wire.errors import ErrorCode, KafkaError
 
 SEEDS = campaign_size("SEALOG_SEAL_SEEDS", 2, soak=12)
@@ -143,7 +146,7 @@ def test_open_transactions_do_not_block_a_seal():
 
 def repeated_question():
     """Drop the leader's first responses so that each seal request is retried. Return the number of segments."""
-    cluster, writers = world(54)
+    cluster, _ = world(54)
     node = leader_of(cluster, 0)
     cluster.run_until(
         lambda: cluster.members[node].node.controller is None or hand_metadata_over(cluster, node)
@@ -155,7 +158,8 @@ def repeated_question():
         if source != node or not isinstance(response, SealResponse) or lost[response.status] == 3:
             return False
         lost[response.status] += 1
-        write_more(writers[:1], 1)  # keep the next segment from being empty
+        # Keep the next segment from being empty. This runs inside the event loop, so it must not wait.
+        cluster.send(node, ApiKey.PRODUCE, 9, **produce_fields("t", {0: batch(b"more")}))
         return True
 
     cluster.lost = is_lost
