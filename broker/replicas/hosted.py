@@ -45,6 +45,8 @@ class HostedReplica:
         self.record = record
         self.lsn = 0
         """The metadata index of `record`."""
+        self.initial_term = 0
+        """The term in the hard state before this process opened the replica."""
         self.confirmed_step = (0, 0)
         """(term, `RangeRecord.step`) of the last move after which a barrier has confirmed this node as the leader."""
         self.ready_step = -1

@@ -187,6 +187,7 @@ class ReplicaManager:
         hosted = self.hosted[group] = HostedReplica(
             group, record, self._losses.ends_of(group), self._on_replica_changed
         )
+        hosted.initial_term = self.stored_term(group)
         self._update_record(hosted, record, lsn)
         if group not in self.deleting:
             self._open_soon(group)

@@ -279,13 +279,12 @@ class RangesView:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
         if self.of_group(group).leader != NO_NODE:
             return False
-        hosted = self._replica_manager.hosted.get(group)
-        replica = hosted.replica if hosted is not None else None
-        if replica is not None:
-            return not replica.last_index
-        return (
-            max(self.of_group(group).epoch, self._last_epoch(group)) <= self._topics.ranges[group].base_term
-        )
+        hosted, base_term = self._replica_manager.hosted.get(group), self._topics.ranges[group].base_term
+        if hosted is None or hosted.replica is None:
+            return self._last_epoch(group) <= base_term
+        # A leader may have failed before its first entry was durable here, and clients may know its epoch.
+        led_term = max(hosted.initial_term, self.leaders.last_term(group))
+        return not hosted.replica.last_index and led_term <= base_term
 
     def of_group(self, group: int) -> Leadership:
         """Return a range's leadership, from the local replica or from other nodes' reports, whichever is newer."""
