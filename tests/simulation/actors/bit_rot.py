@@ -60,6 +60,7 @@ class BitRot(Operator):
         )
         machine.disk.overwrite(path, position, bytes([flipped]))
         machine.damaged_path = path
+        machine.postponed_rebuilds.clear()
         damaged = inode.cached.read(start, end - start)
         where = f"{kind} of {machine.name}, {path} at {position} of {end}"
         self.say(f"damaged {where}")
@@ -97,6 +98,7 @@ class BitRot(Operator):
         for timer in timers:
             timer.cancel()
         machine.damaged_path = None
+        machine.postponed_rebuilds = machine.unfinished_rebuilds
         if topic is not None:
             self.world.damaged_batches[topic] = self.world.loop.time_ms
         self.say("repaired" if was_found else "the damaged bytes were deleted or overwritten")
@@ -108,6 +110,8 @@ class BitRot(Operator):
             await self.process.sleep(POLL_MS)
             for machine in self.world.cluster_nodes():
                 is_intact = machine.up and machine.damaged_path is None and not machine.disk.has_failed
+                if is_intact:
+                    machine.postponed_rebuilds &= machine.unfinished_rebuilds
                 if is_intact and (damage := machine.reported_damage) is not None:
                     self.world.faults_found.append(f"{machine.name} was not damaged, but reports: {damage}")
                     return

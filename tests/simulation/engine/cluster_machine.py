@@ -49,6 +49,8 @@ class ClusterMachine(Machine):
         """An operator is removing the node, so it may exit."""
         self.damaged_path: str | None = None
         """The file whose bits were flipped, until the node has repaired it."""
+        self.postponed_rebuilds: set[int] = set()
+        """Raft groups whose damaged replica moved away before it was rebuilt. If it returns, its rebuild resumes."""
 
     @property
     def peer_address(self) -> str:
@@ -57,9 +59,15 @@ class ClusterMachine(Machine):
     @property
     def reported_damage(self) -> str | None:
         member = self.member
-        if member.rebuilds.groups or member.rebuilds.awaits_metadata:
+        if set(member.rebuilds.groups) - self.postponed_rebuilds or member.rebuilds.awaits_metadata:
             return f"it rebuilds the Raft groups {sorted(member.rebuilds.groups)}"
         return next((one.damage for one in member.replica_manager.hosted.values() if one.damage), None)
+
+    @property
+    def unfinished_rebuilds(self) -> set[int]:
+        """The Raft groups that the hard state marks as rebuilding, including those that have moved away."""
+        table = self.member.rebuilds._hard_states
+        return {group for group in table.groups if table.state(group).rebuilding}
 
     @property
     def is_healthy(self) -> bool:
