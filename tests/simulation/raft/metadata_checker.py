@@ -7,16 +7,8 @@ on a naive model.
 from __future__ import annotations
 
 from broker.replicas.raft.metadata_log import record_of
+from tests.simulation.raft.checker import require
 from txn.store import ABSENT, ANY, WITHIN_BATCH, Delete, Put, Snapshot
-
-
-class Violation(AssertionError):
-    pass
-
-
-def require(condition, *reason):
-    if not condition:
-        raise Violation(" ".join(str(part) for part in reason))
 
 
 class Naive:

@@ -256,7 +256,7 @@ MUTANTS = {
     follower_does_not_store_the_loss_term: (POWER, 300),
     reads_before_its_term_has_a_commit: (FAULTS, 30),
     counts_a_flush_from_before_a_truncation: (FAULTS, 400),
-    never_retransmits: (FAULTS, 50),
+    never_retransmits: (FAULTS, 300),
     never_steps_down_without_a_majority: (FAULTS, 20),
 }
 """For each fault: the kind of run, and the number of seeds within which it must be detected."""

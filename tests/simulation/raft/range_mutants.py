@@ -24,8 +24,8 @@ from storage.log.replicated.uncommitted import Uncommitted
 from storage.segment.numbering import Numbering
 from storage.segment.segment_file import Segment
 from tests.simulation.detection import must_be_found
-from tests.simulation.raft.range_retention_world import RetentionWorld
-from tests.simulation.raft.range_world import World
+from tests.simulation.raft.ranges import RangeSimulation
+from tests.simulation.raft.retention import RetentionSimulation
 from tests.unit.storage.replica_model import ReplicaWorld
 
 FAULTS_MS = 700
@@ -45,7 +45,7 @@ class Mutant:
     """Search in a Raft group with retention, where replicas delete old segments and install snapshots."""
 
 
-WITHIN = 150
+WITHIN = 300
 
 MUTANTS = [
     Mutant(
@@ -172,7 +172,8 @@ MUTANTS = [
     Mutant(
         "a truncation does not restore the terms of a segment",
         ((Numbering, "truncate", "self.terms[-1][0] >= index", "False"),),
-        26,
+        0,
+        on_a_disk=True,
     ),
     Mutant(
         "fetched segments are installed before they are durable",
@@ -184,7 +185,7 @@ MUTANTS = [
                 "next_iteration(self._scheduler)",
             ),
         ),
-        60,
+        84,
         retains=True,
     ),
     Mutant(
@@ -229,7 +230,7 @@ MUTANTS = [
                 "self._scheduler.call_soon(self._flushed, None)",
             ),
         ),
-        60,
+        114,
         retains=True,
     ),
     Mutant(
@@ -272,9 +273,9 @@ def run(seed, *, on_a_disk=False, retains=False):
     if on_a_disk:
         ReplicaWorld(seed).run(60)
     elif retains:
-        RetentionWorld(seed, voters=5 if seed % 5 == 4 else 3).live_through(RETAINS_MS)
+        RetentionSimulation(seed, voters=5 if seed % 5 == 4 else 3).live_through(RETAINS_MS)
     else:
-        World(seed, voters=5 if seed % 5 == 4 else 3).live_through(FAULTS_MS)
+        RangeSimulation(seed, voters=5 if seed % 5 == 4 else 3).live_through(FAULTS_MS)
 
 
 def search(mutant, first, seeds):

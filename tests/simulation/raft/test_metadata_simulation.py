@@ -7,8 +7,8 @@ from collections import Counter
 import pytest
 
 from tests.simulation.detection import must_be_found
+from tests.simulation.raft.metadata import MetadataSimulation
 from tests.simulation.raft.metadata_mutants import MUTANTS
-from tests.simulation.raft.metadata_world import World
 from tests.support.campaigns import campaign_size
 from tests.support.coverage import without_tracing
 
@@ -24,7 +24,7 @@ def chunks(first, seeds, soak):
 
 @without_tracing()
 def live_through_faults(seed, voters):
-    world = World(seed, voters)
+    world = MetadataSimulation(seed, voters)
     world.live_through(FAULTS_MS)
     return world.checker.counts
 
@@ -65,7 +65,7 @@ def test_a_planted_fault_is_found(mutant):
 
 def test_a_seed_is_reproducible():
     def told(seed):
-        world = World(seed, 3)
+        world = MetadataSimulation(seed, 3)
         world.live_through(300)
         return world.checker.entries, world.checker.counts
 

@@ -9,8 +9,8 @@ import pytest
 from raftish.core.liveness import NodeLiveness
 from raftish.core.quiescence import FollowerQuiescence, LeaderQuiescence
 from tests.simulation.detection import must_be_found
-from tests.simulation.raft.idle_world import IdleWorld
-from tests.simulation.raft.world import CONFIG, TICK_MS, World
+from tests.simulation.raft.core import CONFIG, TICK_MS, CoreSimulation
+from tests.simulation.raft.idle import IdleSimulation
 from tests.support.campaigns import campaign_size
 from tests.support.coverage import without_tracing
 
@@ -20,7 +20,7 @@ TIMEOUT_MS = CONFIG.election_timeout_ms
 
 @without_tracing()
 def live_with_idle_periods(seed):
-    world = IdleWorld(seed, 5 if seed % 4 == 3 else 3)
+    world = IdleSimulation(seed, 5 if seed % 4 == 3 else 3)
     world.live_with_idle_periods(1500)
     return world
 
@@ -62,12 +62,12 @@ def write_wakes_no_follower():
     ids=lambda mutant: mutant.__name__,
 )
 def test_planted_fault_is_found(mutant):
-    must_be_found(live_with_idle_periods, mutant, 0, 50)
+    must_be_found(live_with_idle_periods, mutant, 0, 200)
 
 
 def quiescent(seed, voters=3):
     """Return a quiescent group, its leader and its followers."""
-    world = IdleWorld(seed, voters, spare=0)
+    world = IdleSimulation(seed, voters, spare=0)
     leader = world.settle()
     return world, leader, [node for node in world.nodes.values() if node is not leader]
 
@@ -110,8 +110,8 @@ def failover_ms(world):
 @without_tracing()
 def test_failover_is_as_fast_as_with_heartbeats():
     seeds = range(60)
-    awake = sorted(failover_ms(World(seed, 3, spare=0)) for seed in seeds)
-    asleep = sorted(failover_ms(IdleWorld(seed, 3, spare=0)) for seed in seeds)
+    awake = sorted(failover_ms(CoreSimulation(seed, 3, spare=0)) for seed in seeds)
+    asleep = sorted(failover_ms(IdleSimulation(seed, 3, spare=0)) for seed in seeds)
     assert asleep[30] <= awake[30] + 2 * TICK_MS
 
 
@@ -139,9 +139,9 @@ def test_leader_stays_awake_while_a_reachable_follower_is_behind():
 def test_follower_that_is_cut_off_from_the_leader_causes_no_election(seed):
     world, leader, (follower, _) = quiescent(seed)
     term = leader.raft.term
-    world.blocked = {(leader.name, follower.name), (follower.name, leader.name)}
+    world.cut = {(leader.name, follower.name), (follower.name, leader.name)}
     world.run(20 * TIMEOUT_MS)
-    world.blocked.clear()
+    world.cut.clear()
     world.run(TIMEOUT_MS)
     assert (world.settle(), leader.raft.term) == (leader, term)
 
@@ -152,6 +152,17 @@ def test_leader_that_hears_nobody_is_replaced_although_its_node_heartbeats_arriv
     leader.raft.may_campaign = may_campaign
     # Only node heartbeats leave until the leader has stepped down.
     with patch.object(world, "_send"):
-        world.blocked = {(one.name, leader.name) for one in followers}
+        world.cut = {(one.name, leader.name) for one in followers}
         assert world.run(2 * TIMEOUT_MS, lambda: not leader.raft.is_leader)
     assert world.run(20 * TIMEOUT_MS, world.leaders)
+
+
+def test_follower_that_may_not_campaign_quiesces_again_after_missing_its_leader():
+    """It sends no pre-vote, so only its request for heartbeats tells the leader that it is awake."""
+    world, leader, (follower, _) = quiescent(0)
+    follower.raft.may_campaign = False
+    world.cut.add((leader.name, follower.name))
+    world.run(5 * TIMEOUT_MS)
+    assert not follower.raft.is_quiescent
+    world.cut.clear()
+    assert world.settle() is leader

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.detection import must_be_found
+from tests.simulation.raft.core import CONFIG, CoreSimulation
 from tests.simulation.raft.mutants import FAULTS, MUTANTS, POWER, STALE
-from tests.simulation.raft.world import CONFIG, World
 from tests.support.campaigns import campaign_size
 from tests.support.coverage import without_tracing
 
@@ -23,21 +23,21 @@ def chunks(seeds, soak):
 
 @without_tracing()
 def live_through_faults(seed, voters):
-    world = World(seed, voters)
+    world = CoreSimulation(seed, voters)
     world.live_through(FAULTS_MS)
     return world.checker
 
 
 @without_tracing()
 def live_with_stale_leaders(seed):
-    world = World(seed, 3, spare=0, jitter=0.05)
+    world = CoreSimulation(seed, 3, spare=0, jitter=0.05)
     world.live_with_stale_leaders(STALE_MS)
     return world.checker
 
 
 @without_tracing()
 def live_with_power_cuts(seed):
-    world = World(seed, 3, spare=0, config=replace(CONFIG, suspect_timeouts=1))
+    world = CoreSimulation(seed, 3, spare=0, config=replace(CONFIG, suspect_timeouts=1))
     world.live_with_power_cuts(FAULTS_MS)
     return world.checker
 
@@ -83,7 +83,7 @@ def test_every_loss_of_replicated_entries_is_detected(first):
 @pytest.mark.parametrize("voters", [3, 5])
 def test_power_cut_of_one_node_at_a_time_is_no_loss(voters):
     for seed in range(10):
-        world = World(seed, voters, spare=0)
+        world = CoreSimulation(seed, voters, spare=0)
         for _ in range(6):
             world.run(1200)
             (leader,) = world.leaders()
@@ -110,7 +110,7 @@ def test_a_planted_fault_is_found(mutant):
 
 def test_a_seed_is_reproducible():
     def said(seed):
-        world = World(seed, 3)
+        world = CoreSimulation(seed, 3)
         messages = []
         world.trace = messages.append
         world.live_through(300)

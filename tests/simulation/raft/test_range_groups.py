@@ -5,13 +5,15 @@ For more seeds, set SEALOG_RANGE_SEEDS=2000.
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
 from raftish.core.raft import NotLeader
 from tests.simulation.raft.checker import Violation
 from tests.simulation.raft.range_mutants import MUTANTS, WITHIN, run, search
-from tests.simulation.raft.range_retention_world import RetentionWorld
-from tests.simulation.raft.range_world import World
+from tests.simulation.raft.ranges import RangeSimulation
+from tests.simulation.raft.retention import RetentionSimulation
 from tests.support.campaigns import campaign_size
 from wire.errors import ErrorCode, KafkaError
 
@@ -19,18 +21,17 @@ SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 40, soak=80)
 
 
 def test_nothing_acknowledged_is_lost_and_all_replicas_agree() -> None:
-    counts: dict[str, int] = {}
+    counts: Counter[str] = Counter()
     acknowledged = segments = 0
     for seed in range(SEEDS):
-        world = World(seed, voters=5 if seed % 5 == 4 else 3)
+        world = RangeSimulation(seed, voters=5 if seed % 5 == 4 else 3)
         try:
             world.live_through(700)
         except BaseException as error:
             raise AssertionError(f"seed {seed}: {error}") from error
-        for name, count in world.counts.items():
-            counts[name] = counts.get(name, 0) + count
+        counts += world.counts
         acknowledged += sum(len(client.acknowledged) for client in world.clients)
-        segments += len(world.nodes[1].replica.segments)
+        segments += len(world.members[1].replica.segments)
     print(counts, acknowledged, segments)
     assert acknowledged > 30 * SEEDS
     assert segments > 3 * SEEDS
@@ -40,16 +41,15 @@ def test_nothing_acknowledged_is_lost_and_all_replicas_agree() -> None:
 
 
 def test_replicas_agree_after_retention_and_downtime() -> None:
-    counts: dict[str, int] = {}
+    counts: Counter[str] = Counter()
     acknowledged = 0
     for seed in range(SEEDS):
-        world = RetentionWorld(seed, voters=5 if seed % 5 == 4 else 3)
+        world = RetentionSimulation(seed, voters=5 if seed % 5 == 4 else 3)
         try:
             world.live_through(900)
         except BaseException as error:
             raise AssertionError(f"seed {seed}: {error}") from error
-        for name, count in world.counts.items():
-            counts[name] = counts.get(name, 0) + count
+        counts += world.counts
         acknowledged += sum(len(client.acknowledged) for client in world.clients)
     print(counts, acknowledged)
     assert acknowledged > 30 * SEEDS
@@ -70,7 +70,7 @@ def test_the_same_seeds_pass_without_a_planted_fault() -> None:
 
 
 def quiet(voters=3, **more):
-    world = World(3, voters, **more)
+    world = RangeSimulation(3, voters, **more)
     world.scheduler.run_until(lambda: len(world.leaders()) == 1, max_ms=5000)
     world.scheduler.advance(100)
     return world
@@ -80,7 +80,7 @@ def test_a_commit_is_one_append_and_one_flush_on_each_node() -> None:
     world = quiet()
     leader = world.leaders()[0]
     path = leader.replica.active.path
-    flushes = {node.name: node.disk.flushes[path] for node in world.nodes.values()}
+    flushes = {node.name: node.disk.flushes[path] for node in world.members.values()}
     client = world.clients[3]
     world.faulty = True
     for partition in range(3):
@@ -89,7 +89,7 @@ def test_a_commit_is_one_append_and_one_flush_on_each_node() -> None:
     world.scheduler.run_until(lambda: client.is_idle, max_ms=1000)
     world.scheduler.advance(20)
     assert len(client.acknowledged) == 3
-    for node in world.nodes.values():
+    for node in world.members.values():
         assert node.disk.flushes[path] == flushes[node.name] + 1
 
 
@@ -103,7 +103,7 @@ def test_a_follower_can_be_read_and_not_written() -> None:
     client._send(leader, 0)
     world.scheduler.run_until(lambda: client.is_idle, max_ms=1000)
     world.scheduler.advance(60)
-    for node in world.nodes.values():
+    for node in world.members.values():
         assert len(world.read(node, 0, whole=True)) == 1
         if node is leader:
             continue
@@ -117,9 +117,8 @@ def test_a_follower_can_be_read_and_not_written() -> None:
 def test_waiters_at_an_isolated_leader_get_an_error() -> None:
     world = quiet()
     leader = world.leaders()[0]
-    others = [node for node in world.nodes.values() if node is not leader]
-    for node in others:
-        world.blocked |= {(leader.name, node.name), (node.name, leader.name)}
+    others = [node for node in world.members.values() if node is not leader]
+    world.isolate(leader.name)
     header, data, _ = world.clients[3]._batch(0)
     told = []
     appended = leader.replica.append(0, header, data)
@@ -128,16 +127,16 @@ def test_waiters_at_an_isolated_leader_get_an_error() -> None:
     assert told[0].code is ErrorCode.not_leader_or_follower
     assert leader.replica.partition(0).end_offset == appended.last_offset + 1
     world.scheduler.run_until(lambda: any(node.replica.leads for node in others), max_ms=2000)
-    world.blocked.clear()
+    world.cut.clear()
     world.scheduler.run_until(lambda: leader.replica.partition(0).end_offset == 0, max_ms=2000)
     assert leader.replica.partition(0).epochs == []
 
 
 def test_the_checker_detects_a_log_that_no_leader_wrote() -> None:
     world = quiet()
-    node = world.nodes[1]
-    world.power_cut(node, "all")
+    node = world.members[1]
+    world.crash(1, power_cut=True, keep="all")
     assert len(node.device.entries) >= 1
     node.device.entries = node.device.entries + node.device.entries[-1:]
     with pytest.raises(Violation, match="has lost entries"):
-        world.start(node)
+        world.start(1)

@@ -7,14 +7,14 @@ import pytest
 from raftish.core.messages import AppendRequest, CatchUpResponse, VoteRequest, VoteResponse
 from raftish.core.raft import MAX_SUSPECT_EXTENSIONS
 from tests.simulation.raft.checker import Violation
+from tests.simulation.raft.core import CONFIG, CoreSimulation
 from tests.simulation.raft.mutants import (
     commits_an_old_term_by_counting,
     suspect_mark_is_cleared_for_an_earlier_incarnation,
 )
-from tests.simulation.raft.world import CONFIG, World
 
 
-class ScriptedWorld(World):
+class ScriptedSimulation(CoreSimulation):
     """Three voters whose network loses the messages that `loses` selects."""
 
     def __init__(self, seed):
@@ -38,7 +38,7 @@ class ScriptedWorld(World):
 
 def play_figure_8():
     """Figure 8 of the Raft paper: an entry of an old term reaches a majority and is then overwritten."""
-    world = ScriptedWorld(0)
+    world = ScriptedSimulation(0)
     (first,) = world.leaders()
     index, term = first.raft.log.last_index + 1, first.raft.term
 
@@ -83,7 +83,7 @@ def test_planted_commit_by_counting_is_found():
 @pytest.mark.parametrize("failed_elections", [1, 2])
 def test_failed_elections_after_one_power_cut_start_no_loss_term(failed_elections):
     for seed in range(10):
-        world = ScriptedWorld(seed)
+        world = ScriptedSimulation(seed)
         last_failed = world.reboot_leader().raft.term + failed_elections
         world.loses = lambda message, last=last_failed: (
             isinstance(message, VoteResponse) and message.term <= last
@@ -93,7 +93,7 @@ def test_failed_elections_after_one_power_cut_start_no_loss_term(failed_election
 
 
 def test_suspect_replica_votes_in_the_end_if_another_voter_never_does():
-    world = ScriptedWorld(0)
+    world = ScriptedSimulation(0)
     suspect = world.reboot_leader()
     stuck = next(name for name in world.nodes if name != suspect.name)
     # Like a node with a hung disk: it grants pre-votes, which need no flush.
@@ -106,7 +106,7 @@ def test_suspect_replica_votes_in_the_end_if_another_voter_never_does():
 
 def play_late_catch_up_response():
     """A follower loses a replicated entry in a second power cut, then gets the response meant for its first."""
-    world = ScriptedWorld(0)
+    world = ScriptedSimulation(0)
     (leader,) = world.leaders()
     follower, behind = (name for name in world.nodes if name != leader.name)
     held = []

@@ -6,6 +6,7 @@ acknowledged batches stay at their offsets, readable bytes never change, and all
 
 from __future__ import annotations
 
+from collections import Counter
 from contextlib import suppress
 from unittest.mock import Mock, patch
 
@@ -15,18 +16,17 @@ from raftish.core.membership import Change, ChangeRefused, Step
 from raftish.core.raft import NotLeader, NotNow, Raft
 from raftish.host.group import GroupFailed
 from tests.simulation.raft.checker import Checker, Violation
-from tests.simulation.raft.range_world import World
+from tests.simulation.raft.ranges import RangeSimulation
 from tests.support.campaigns import campaign_size
 
 SEEDS = campaign_size("SEALOG_RANGE_SEEDS", 12, soak=80)
 
 
-class ResizingWorld(World):
+class ResizingSimulation(RangeSimulation):
     def __init__(self, seed):
         super().__init__(seed)
         self.checker = Mock(spec=Checker)
         self.shrinks = True
-        self.counts |= {"grown": 0, "written alone": 0, "sole voter crashed": 0}
         self._resize()
 
     def _watch(self, node, raft):
@@ -45,36 +45,32 @@ class ResizingWorld(World):
         pass
 
     def _fault(self):
-        # A change needs a leader that lasts, so faults come later than in `World`.
-        self.later(self.rng.random() * 500, super()._fault)
+        # A change needs a leader that lasts, so faults come later than in `RangeSimulation`.
+        self.at(self.rng.random() * 500, super()._fault)
 
-    def _deliver(self, node, message):
-        node.host.received(node.range.group.number, message)
-
-    def power_cut(self, node, keep="random"):
-        self.counts["sole voter crashed"] += node.awake and node.raft.membership.voters == {node.name}
-        super().power_cut(node, keep)
+    def halt(self, node):
+        if self.faulty and node in self.members:
+            self.counts["sole voter crashed"] += self.members[node].raft.membership.voters == {node}
+        super().halt(node)
 
     def _resize(self):
-        self.later(self.rng.random() * 12, self._resize)
+        self.at(self.rng.random() * 12, self._resize)
         for node in self.leaders():
-            if node.clock.paused_until <= self.now and (change := self._next_change(node)):
+            if self.is_running(node.name) and (change := self._next_change(node)):
                 was_alone = node.raft.is_alone
                 if was_alone and self.faulty and self.rng.random() < 0.2:
-                    self.later(self.rng.random() * 4, self._cut_briefly, node)
+                    self.at(self.rng.random() * 4, self._cut_briefly, node)
                 with suppress(NotLeader, NotNow, ChangeRefused, GroupFailed):
                     node.range.group.change_members(change)
                     self.counts["grown"] += was_alone
 
     def _cut_briefly(self, node):
-        if self.faulty:
-            self.power_cut(node)
-            self.restart(node)
+        self.crash_briefly(node.name, 0, power_cut=True)
 
     def _next_change(self, node):
         members = node.raft.membership
         others = [name for name in members if name != node.name]
-        absent = [name for name in self.nodes if name not in members]
+        absent = [name for name in self.names if name not in members]
         if not self.faulty or (not others and self.rng.random() < 0.25):
             self.shrinks = False
         elif len(members.voters) > 1 and self.rng.random() < 0.5:
@@ -86,34 +82,29 @@ class ResizingWorld(World):
         return Change(Step.ADD_LEARNER, self.rng.choice(absent)) if absent else None
 
     def is_whole(self):
-        return super().is_whole() and len(self.leaders()[0].raft.membership.voters) == len(self.nodes)
+        return super().is_whole() and len(self.leaders()[0].raft.membership.voters) == len(self.names)
 
-    def check_at_rest(self):
-        for node in self.nodes.values():
-            entries = node.device.entries = []
-            while len(entries) < node.replica.last_index:
-                found = node.replica.chain.entries(len(entries) + 1, node.replica.last_index, 500)
-                entries += [(one.term, one.index, one.kind, bytes(one.payload)) for one in found]
-        super().check_at_rest()
+    def committed_entries(self):
+        logs = [self._as_found(node, node.replica) for node in self.members.values()]
+        return logs[0]
 
 
 def test_nothing_acknowledged_is_lost_while_a_group_shrinks_to_one_and_grows() -> None:
-    counts: dict[str, int] = {}
+    counts: Counter[str] = Counter()
     for seed in range(SEEDS):
-        world = ResizingWorld(seed)
+        world = ResizingSimulation(seed)
         try:
             world.live_through(1200)
         except BaseException as error:
             raise AssertionError(f"seed {seed}: {error}") from error
-        for name, count in world.counts.items():
-            counts[name] = counts.get(name, 0) + count
+        counts += world.counts
     print(counts)
     assert counts["grown"] > 2 * SEEDS
     assert counts["written alone"] > 20 * SEEDS
     assert counts["sole voter crashed"] > SEEDS // 4
 
 
-class IsolatingWorld(ResizingWorld):
+class IsolatingSimulation(ResizingSimulation):
     """Shrinks once, grows to three voters, and then cuts the leader off. Nothing else goes wrong."""
 
     def _ignored(self, *args):
@@ -124,17 +115,21 @@ class IsolatingWorld(ResizingWorld):
     def _next_change(self, node):
         if self.counts["grown"]:
             self.shrinks = False
-            if len(node.raft.membership.voters) == len(self.nodes):
-                if "isolated" not in self.counts:
+            if len(node.raft.membership.voters) == len(self.names):
+                all_know = all(
+                    one.raft.membership == node.raft.membership and one.raft.memberships.index
+                    for one in self.members.values()
+                )
+                if all_know and "isolated" not in self.counts:
                     self.counts["isolated"] = 1
-                    self.later(50, self.blocked.update, [(node.name, other) for other in self.nodes])
+                    self.at(50, self.cut.update, [(node.name, other) for other in self.names])
                 return None
         change = super()._next_change(node)
         return None if self.counts["grown"] and self.shrinks else change
 
 
 def isolate_the_leader_after_growing() -> None:
-    world = IsolatingWorld(1)
+    world = IsolatingSimulation(1)
     world.live_through(1200)
     assert "isolated" in world.counts
 

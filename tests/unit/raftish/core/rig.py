@@ -14,7 +14,7 @@ from raftish.core.messages import (
     VoteResponse,
 )
 from raftish.core.raft import Raft, Role
-from tests.simulation.raft.world import Disk, View
+from tests.simulation.raft.core import Disk, View
 
 CONFIG = Config(
     election_timeout_ms=100,

@@ -39,7 +39,7 @@ from raftish.core.messages import (
     VoteRequest,
 )
 from raftish.core.raft import NotLeader, NotNow, Raft, Role
-from tests.simulation.raft.world import Disk, View
+from tests.simulation.raft.core import Disk, View
 
 FOLDER = Path(__file__).parent / "transcripts"
 CONFIG = Config(election_timeout_ms=100, heartbeat_ms=30, retry_ms=60, max_message_bytes=64)

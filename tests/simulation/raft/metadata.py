@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import random
 
 from broker.metadata.data_directory import make_dir_durable
 from broker.replicas.raft.hard_states import HardStateTable
@@ -11,14 +10,12 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP, MetadataGroup
 from broker.replicas.raft.metadata_log import MetadataLog, replay
 from broker.replicas.raft.refill import Refills
 from raftish.core.config import Config
-from raftish.core.membership import Change, ChangeRefused, Membership, Step
+from raftish.core.membership import ChangeRefused, Membership
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
-from raftish.host.host import Host
+from tests.simulation.raft.group import GroupSimulation, HostedNode
 from tests.simulation.raft.metadata_checker import Checker, Watcher, require
-from tests.support.peer_messages import endpoint
 from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
 from txn.store import (
     Conflict,
     Delete,
@@ -47,60 +44,18 @@ KEYS = [f"/i/{n}" for n in range(5)] + [f"/k/{n}" for n in range(5)]
 FIRST = "meta"
 
 
-class Process:
-    """The scheduler of one incarnation of a node. It can be paused or killed."""
-
-    def __init__(self, scheduler):
-        self._scheduler = scheduler
-        self.is_over = False
-        self._held = None
-        self.now_ms = scheduler.now_ms
-        self.monotonic_ms = scheduler.monotonic_ms
-
-    def call_soon(self, callback, *args):
-        self._scheduler.call_soon(self._run, callback, args)
-
-    def call_later(self, delay_ms, callback, *args):
-        return self._scheduler.call_later(delay_ms, self._run, callback, args)
-
-    def _run(self, callback, args):
-        if self.is_over:
-            return
-        if self._held is not None:
-            self._held.append((callback, args))
-        else:
-            callback(*args)
-
-    @property
-    def is_paused(self):
-        return self._held is not None
-
-    def pause(self):
-        if self._held is None:
-            self._held = []
-
-    def resume(self):
-        held, self._held = self._held, None
-        for callback, args in held or ():
-            self.call_soon(callback, *args)
-
-
-class Node:
+class Node(HostedNode):
     """One incarnation of a node, from start to crash."""
 
     def __init__(self, world, name, disk, process):
         self.world = world
-        self.name = name
-        self.process = process
-        self.disk = disk
         self.watchers = []
         self.restores = 0
         make_dir_durable(disk, FIRST)
         hard_states = HardStateTable(disk, process, f"{FIRST}/hard-states")
         if METADATA_GROUP not in hard_states:
             hard_states.add(METADATA_GROUP, 0)
-        self.host = Host(name, RAFT, process, hard_states, self, world.rng.random, tick_ms=10)
-        self.rpc = endpoint(name, process, self._transmit)
+        super().__init__(world, name, RAFT, hard_states)
         self.refills = Refills(disk, process, self.rpc, chunk_bytes=6000)
         self.meta = MetadataGroup(
             MetadataLog(name, disk, process),
@@ -113,6 +68,7 @@ class Node:
         )
         self.spy()
         self.meta.join(self.host, hard_states.state(METADATA_GROUP), world.first)
+        self.raft = self.meta.group.raft
         self.watchers.append(Watcher(world.checker, name, self.meta, "/k/"))
 
     def spy(self):
@@ -170,86 +126,42 @@ class Node:
             self.world.checker.state(self.name, replicated.applied_lsn, contents)
 
     def _fatal(self, error):
-        self.world.failures.append(error)
-
-    # Network.
-
-    def send(self, peer, messages):
-        for number, message in messages:
-            self.world.carry(self.name, peer, lambda node, n=number, m=message: node.host.received(n, m))
-
-    def send_beats(self, peer, incarnation, beats):
-        self.world.carry(
-            self.name, peer, lambda node: node.host.received_beats(self.name, incarnation, beats)
-        )
-
-    def _transmit(self, peer, payload):
-        self.world.carry(self.name, peer, lambda node: node.rpc.receive(self.name, payload))
+        require(False, "node", self.name, "failed:", repr(error))
 
 
-class World:
+class MetadataSimulation(GroupSimulation):
+    usual_flush_ms = 2.0
+    longest_downtimes_ms = (80, 400)
+    """Sometimes long enough for the other nodes to trim their logs past this one."""
+    recovery_ms = 4000
+
     def __init__(self, seed, voters, *, spare=1):
-        self.rng = random.Random(seed)
-        self.scheduler = SimScheduler()
+        super().__init__(seed, voters + spare)
         self.checker = Checker()
-        self.checker.node_restores = lambda name: self.nodes[name].restores if name in self.nodes else 0
-        self.names = range(1, voters + spare + 1)
+        self.checker.node_restores = lambda name: self.members[name].restores if name in self.members else 0
         self.first = Membership(frozenset(range(1, voters + 1)))
-        self.disks = {name: SimDisk(self.scheduler) for name in self.names}
-        self.nodes = {}
-        self.failures = []
-        self.cut = set()
-        self.loss = self.twice = 0.0
-        self.delay_ms = 3.0
         self.values = 0
-        self.is_faulty = True
         for name in self.names:
-            self.start(name, keep="none")
+            self.disks[name] = SimDisk(flush_delay_ms=lambda path, name=name: self.flush_delay_ms(name))
+            self.start(name)
 
-    # Nodes.
-
-    def start(self, name, keep="random"):
-        if name in self.nodes:
-            return
-        process = Process(self.scheduler)
-        old = self.disks[name]
-        disk = (
-            old.kill(process)
-            if keep == "kill"
-            else old.crash(self.rng.random(), keep=keep, scheduler=process)
-        )
-        disk.flush_delay_ms = lambda path: disk.slowness * self.rng.random() * 2
-        disk.slowness = 2.0
-        self.disks[name] = disk
-        self.nodes[name] = Node(self, name, disk, process)
-
-    def stop(self, name):
-        node = self.nodes.pop(name, None)
-        if node is not None:
-            node.process.is_over = True
+    def start(self, name):
+        self.members[name] = Node(self, name, self.disks[name], self.boot(name))
 
     def up(self):
-        return [node for node in self.nodes.values() if not node.process.is_paused]
+        return [node for name, node in self.members.items() if self.is_running(name)]
 
     def leaders(self):
         return [node for node in self.up() if node.meta.store is not node.meta.view]
 
-    def carry(self, source, target, deliver):
-        if (source, target) in self.cut or self.rng.random() < self.loss:
-            return
-        for _ in range(2 if self.rng.random() < self.twice else 1):
-            self.scheduler.call_later(self.rng.random() * self.delay_ms, self._arrive, target, deliver)
-
-    def _arrive(self, target, deliver):
-        node = self.nodes.get(target)
-        if node is not None:
-            node.process.call_soon(deliver, node)
-
     # Clients.
+
+    def start_clients(self):
+        self.at(0, self.act)
 
     def act(self):
         rng = self.rng
-        if not self.is_faulty:
+        if not self.faulty:
             return
         self.scheduler.call_later(rng.random() * 7, self.act)
         up = self.up()
@@ -335,106 +247,31 @@ class World:
             action(node.meta.group)
 
     def change_members(self, node):
-        membership = node.meta.group.raft.membership
-        changes = [Change(Step.ADD_LEARNER, name) for name in self.names if name not in membership]
-        changes += [Change(Step.PROMOTE, name) for name in membership.learners] * 2
-        if len(membership.voters) > 2:
-            changes += [Change(Step.REMOVE, self.rng.choice(sorted(membership.voters)))]
-        if changes:
+        if changes := self.membership_changes(node.raft.membership):
             change = self.rng.choice(changes)
             self.use(node, lambda group: group.change_members(change))
 
     # Faults.
 
-    def fault(self):
-        rng = self.rng
-        if not self.is_faulty:
-            return
-        self.scheduler.call_later(20 + rng.random() * 120, self.fault)
-        names = list(self.names)
-        leading = [node.name for node in self.leaders()]
-        name = rng.choice(leading) if leading and rng.random() < 0.6 else rng.choice(names)
-        draw = rng.random()
-        if draw < 0.25:
-            keep = "kill" if rng.random() < 0.3 else "random"
-            for victim in names if rng.random() < 0.1 else [name]:
-                self.stop(victim)
-                # Sometimes long enough for the other nodes to compact their logs past this one.
-                self.scheduler.call_later(rng.random() * rng.choice((80, 400)), self.start, victim, keep)
-        elif draw < 0.42:
-            self.cut |= {(name, other) for other in names} | {(other, name) for other in names}
-        elif draw < 0.50:
-            self.cut |= {(name, other) for other in names}
-        elif draw < 0.58:
-            self.cut |= {(other, name) for other in names}
-        elif draw < 0.66 and name in self.nodes:
-            process = self.nodes[name].process
-            process.pause()
-            self.scheduler.call_later(rng.random() * 250, process.resume)
-        elif draw < 0.72 and name in self.nodes:
-            self.nodes[name].disk.slowness = rng.choice((0.5, 2, 20))
-        else:
-            self.cut.clear()
-            self.loss, self.twice = rng.choice(((0, 0), (0.05, 0.1), (0.2, 0.05)))
-            self.delay_ms = rng.choice((1, 3, 15))
-
     def hazard(self, node, probability, within_ms):
         """With the given probability, cut the node's power soon after a critical step."""
-        if self.is_faulty and self.rng.random() < probability:
+        if self.rng.random() < probability:
+            self.at(self.rng.random() * within_ms, lambda: self.crash_briefly(node.name, 50, power_cut=True))
 
-            def cut():
-                if self.nodes.get(node.name) is node:
-                    self.stop(node.name)
-                    self.scheduler.call_later(self.rng.random() * 50, self.start, node.name)
-
-            self.scheduler.call_later(self.rng.random() * within_ms, cut)
-
-    def run(self, duration_ms):
-        self.scheduler.advance(duration_ms)
-        require(not self.failures, "a node failed:", self.failures)
-
-    def live_through(self, faults_ms):
-        """Inject faults for `faults_ms`, then heal and require all members to converge."""
-        self.scheduler.call_later(0, self.act)
-        self.scheduler.call_later(self.rng.random() * 150, self.fault)
-        self.run(faults_ms)
-        self.is_faulty = False
-        self.cut.clear()
-        self.loss = self.twice = 0.0
-        self.delay_ms = 3.0
-        for name in self.names:
-            self.start(name)
-            self.nodes[name].process.resume()
-            self.nodes[name].disk.slowness = 2.0
-        for _ in range(200):
-            self.run(20)
-            if self._is_whole():
-                break
-        else:
-            require(False, "not whole again after 4 s:", self.describe())
-        self.finish()
-
-    def _is_whole(self):
+    def is_whole(self):
         leaders = self.leaders()
-        # A hazard may cut a node's power just after the faults have ended.
-        if len(leaders) != 1 or len(self.nodes) < len(self.names):
+        if len(leaders) != 1:
             return False
         group = leaders[0].meta.group
-        members = [self.nodes[name].meta for name in group.raft.membership]
+        members = [self.members[name].meta for name in group.raft.membership]
         last = group.raft.log.last_index
         return group.raft.commit == last and all(
             meta.replicated.applied_lsn == last and meta.group.leader == leaders[0].name for meta in members
         )
 
-    def describe(self):
-        return {
-            name: (node.meta.role, node.meta.group.raft.term, node.meta.replicated.applied_lsn)
-            for name, node in self.nodes.items()
-        }
-
-    def finish(self):
+    def check_at_rest(self):
         self.scheduler.run_ready()
-        for node in self.nodes.values():
+        for node in self.members.values():
             node.check()
             for watcher in node.watchers:
                 watcher.finish()

@@ -1,17 +1,16 @@
-"""A deterministic simulation of one Raft group, with seeded network, disk and clock faults."""
+"""Simulates the Raft core on a model of a log, so that the checker sees every output and every flush."""
 
 from __future__ import annotations
 
-import heapq
-import random
 from functools import partial
 
 from raftish.core.config import Config
 from raftish.core.entries import HardState, Kind
-from raftish.core.membership import Change, ChangeRefused, Membership, Step, decode
+from raftish.core.membership import ChangeRefused, Membership, decode
 from raftish.core.messages import AppendRequest
 from raftish.core.raft import NotLeader, NotNow, Raft
 from tests.simulation.raft.checker import Checker
+from tests.simulation.raft.group import GroupSimulation
 
 TICK_MS = 10
 LINGER_MS = 30
@@ -137,55 +136,33 @@ class Node:
         self.rate = 1 + rng.random() * CLOCK_DRIFT
         self.offset = rng.randrange(10_000)
         self.raft = None
-        self.paused_until = 0.0
-        self.flush_ms = 4.0
         self.incarnation = 0
         self.liveness = None
 
 
-class World:
+class CoreSimulation(GroupSimulation):
+    usual_flush_ms = 4.0
     checker_type = Checker
 
     def __init__(self, seed, voters, *, config=CONFIG, spare=1, jitter=1.0):
-        self.rng = random.Random(seed)
+        super().__init__(seed, voters + spare)
         self.config = config
         self.jitter = jitter
-        self.now = 0.0
-        self._events = []
-        self._count = 0
+        self._proposals = 0
         first = Membership(frozenset(range(1, voters + 1)))
-        names = range(1, voters + spare + 1)
-        self.disks = {name: Disk(first) for name in names}
-        self.nodes = {name: Node(name, self.disks[name], self.rng) for name in names}
+        self.disks = {name: Disk(first) for name in self.names}
+        self.nodes = {name: Node(name, self.disks[name], self.rng) for name in self.names}
         self.checker = self.checker_type(self.disks, config.election_timeout_ms, TICK_MS * (1 + CLOCK_DRIFT))
-        self.blocked = set()
-        self.drop = self.duplicate = 0.0
-        self.delay_ms = 3.0
         self.receives_late = None
         self.starved = set()
         """Nodes that receive everything except appends."""
         self._contexts = 0
         self.trace = None
-        for name in names:
+        for name in self.names:
             self.start(name)
         self.at(TICK_MS, self._tick)
 
     # Time.
-
-    def at(self, delay_ms, call, *args):
-        self._count += 1
-        heapq.heappush(self._events, (self.now + delay_ms, self._count, call, args))
-
-    def run(self, duration_ms, until=None):
-        end = self.now + duration_ms
-        events = self._events
-        while events[0][0] <= end:
-            self.now, _, call, args = heapq.heappop(events)
-            call(*args)
-            if until is not None and until():
-                return True
-        self.now = end
-        return False
 
     def clock(self, node):
         return node.offset + self.now * node.rate
@@ -193,7 +170,7 @@ class World:
     def _tick(self):
         self.at(TICK_MS, self._tick)
         for node in self.nodes.values():
-            if node.raft is not None and node.paused_until <= self.now:
+            if self.is_running(node.name):
                 now_ms = self.clock(node)
                 if node.raft.tick(now_ms):
                     self.drain(node)
@@ -202,7 +179,8 @@ class World:
     # Nodes.
 
     def start(self, name):
-        node = self.nodes[name]
+        self.boot(name)
+        node = self.members[name] = self.nodes[name]
         node.incarnation += 1
         now_ms = self.clock(node)
         self.checker.restarted(name, now_ms)
@@ -220,17 +198,16 @@ class World:
         )
         self.drain(node)
 
-    def crash(self, name, *, power_cut=None):
-        """Cut the node's power, or only kill its process. By default the seed decides."""
-        node, disk = self.nodes[name], self.disks[name]
-        if node.raft is None:
-            return
-        node.raft = None
-        if self.rng.random() < 0.6 if power_cut is None else power_cut:
+    def crash_disk(self, node, how, seed=0, keep="random"):
+        disk = self.disks[node]
+        if how == "power":
             disk.crash(self.rng)
             disk.hard_state = disk.hard_state.marked_suspect()
         else:
             disk.kill()
+
+    def on_crash(self, name):
+        self.nodes[name].raft = None
         self.checker.crashed(name)
 
     def drain(self, node):
@@ -244,20 +221,15 @@ class World:
             if not node.disk.flushing:
                 self._flush(node)
         if output.restore is not None:
-            self.at(self.rng.random() * 60, self._restore, node, node.incarnation, output.restore)
+            self.processes[node.name].call_later(self.rng.random() * 60, self._restore, node, output.restore)
         for message in output.messages:
             self._send(message)
 
     def _flush(self, node):
         node.disk.flushing, node.disk.wants_flush = len(node.disk.pending), False
-        self.at(node.flush_ms * self.rng.random() * 2, self._flushed, node, node.incarnation)
+        self.processes[node.name].call_later(self.flush_delay_ms(node.name), self._flushed, node)
 
-    def _flushed(self, node, incarnation):
-        if node.incarnation != incarnation or node.raft is None:
-            return
-        if node.paused_until > self.now:
-            self.at(node.paused_until - self.now, self._flushed, node, incarnation)
-            return
+    def _flushed(self, node):
         disk = node.disk
         count, disk.flushing = min(disk.flushing, len(disk.pending)), 0
         if count:
@@ -266,13 +238,11 @@ class World:
             self._flush(node)
         self.drain(node)
 
-    def _restore(self, node, incarnation, request):
-        if node.incarnation != incarnation or node.raft is None:
-            return
+    def _restore(self, node, request):
         if node.disk.pending:
             if not node.disk.flushing:
                 self._flush(node)
-            self.at(5, self._restore, node, incarnation, request)
+            self.processes[node.name].call_later(5, self._restore, node, request)
         elif self.rng.random() < 0.2:
             node.raft.snapshot_failed(self.clock(node))
         else:
@@ -284,27 +254,17 @@ class World:
     # Links.
 
     def _send(self, message):
-        rng = self.rng
         if self.trace is not None:
             self.trace(message)
-        if (message.source, message.target) in self.blocked or rng.random() < self.drop:
-            return
-        if message.target in self.starved and isinstance(message, AppendRequest):
-            return
-        delay_ms = rng.random() * self.delay_ms
-        if message.target == self.receives_late:
-            delay_ms += 60
-        self.at(delay_ms, self._deliver, message)
-        if rng.random() < self.duplicate:
-            self.at(rng.random() * self.delay_ms * 20, self._deliver, message)
+        if message.target not in self.starved or not isinstance(message, AppendRequest):
+            deliver = self._deliver_late if message.target == self.receives_late else self._deliver
+            self.carry((message.source, message.target), deliver, message)
+
+    def _deliver_late(self, message):
+        self.processes[message.target].call_later(60, self._deliver, message)
 
     def _deliver(self, message):
         node = self.nodes[message.target]
-        if node.raft is None:
-            return
-        if node.paused_until > self.now:
-            self.at(node.paused_until - self.now, self._deliver, message)
-            return
         now_ms = self.clock(node)
         self.checker.delivered(message, node.raft.term, now_ms)
         node.raft.step(message, now_ms)
@@ -327,7 +287,8 @@ class World:
 
     def propose(self, node):
         count = self.rng.choice((1, 1, 2, 5))
-        payloads = [b"%d.%d" % (self._count, position) for position in range(count)]
+        self._proposals += 1
+        payloads = [b"%04d.%d" % (self._proposals, position) for position in range(count)]
         if self.rng.random() < 0.6:
             return self.use(node, "propose", payloads)
         # Like a transactional write: acknowledged by a barrier, and flushed later.
@@ -347,13 +308,7 @@ class World:
             self.checker.read_floors.pop(self._contexts, None)
 
     def change_members(self, node):
-        membership = node.raft.membership
-        outside = [name for name in self.nodes if name not in membership]
-        changes = [Change(Step.ADD_LEARNER, name) for name in outside]
-        changes += [Change(Step.PROMOTE, name) for name in membership.learners]
-        if len(membership.voters) > 2:
-            changes += [Change(Step.REMOVE, name) for name in membership.voters]
-        if changes:
+        if changes := self.membership_changes(node.raft.membership):
             self.use(node, "change_members", self.rng.choice(changes))
 
     def compact(self, node):
@@ -367,7 +322,7 @@ class World:
     def _act(self):
         rng = self.rng
         self.at(rng.random() * 14, self._act)
-        leaders = [node for node in self.leaders() if node.paused_until <= self.now]
+        leaders = [node for node in self.leaders() if self.is_running(node.name)]
         if not leaders:
             return
         node = rng.choice(leaders)
@@ -381,74 +336,20 @@ class World:
         elif draw < 0.96:
             self.use(node, "transfer", rng.choice(list(self.nodes)))
         else:
-            up = [n for n in self.nodes.values() if n.raft is not None and n.paused_until <= self.now]
+            up = [n for n in self.nodes.values() if self.is_running(n.name)]
             self.compact(rng.choice(up))
 
-    def _fault(self):
-        rng = self.rng
-        if not self._faulty:
-            return
-        self.at(30 + rng.random() * 150, self._fault)
-        names = list(self.nodes)
-        leading = [node.name for node in self.leaders()]
-        name = rng.choice(leading) if leading and rng.random() < 0.6 else rng.choice(names)
-        draw = rng.random()
-        if draw < 0.30:
-            self.crash(name)
-            self.at(rng.random() * 120, self._restart, name)
-            if rng.random() < 0.1:
-                for other in names:
-                    self.crash(other)
-                    self.at(rng.random() * 60, self._restart, other)
-        elif draw < 0.45:
-            self.blocked |= {(name, other) for other in names} | {(other, name) for other in names}
-        elif draw < 0.55:
-            self.blocked |= {(name, other) for other in names}
-        elif draw < 0.62:
-            self.blocked |= {(other, name) for other in names}
-        elif draw < 0.70:
-            side = set(rng.sample(names, len(names) // 2))
-            self.blocked |= {(a, b) for a in names for b in names if (a in side) != (b in side)}
-        elif draw < 0.78:
-            self.nodes[name].paused_until = self.now + rng.random() * 300
-        elif draw < 0.84:
-            self.nodes[name].flush_ms = rng.choice((0.5, 4, 40))
-        else:
-            self.blocked.clear()
-            self._links()
-
-    def _links(self):
-        self.drop, self.duplicate = self.rng.choice(((0, 0), (0.1, 0.1), (0.3, 0.05)))
-        self.delay_ms = self.rng.choice((1, 3, 20))
-
-    def _restart(self, name):
-        if self.nodes[name].raft is None:
-            self.start(name)
-
-    def live_through(self, faults_ms):
-        """Inject faults for `faults_ms`, then heal and require the group to recover with all committed entries."""
-        self._faulty = True
-        self._links()
+    def start_clients(self):
         self.at(0, self._act)
-        self.at(self.rng.random() * 200, self._fault)
-        self.run(faults_ms)
-        self._faulty = False
-        self.blocked.clear()
-        self.drop = self.duplicate = 0.0
-        self.delay_ms = 3.0
-        for node in self.nodes.values():
-            node.flush_ms = 4.0
-            node.paused_until = 0.0
-            self._restart(node.name)
-        if not self.run(3000, self._is_whole):
-            raise AssertionError(f"not live again after 3 s: {self.describe()}")
+
+    def check_at_rest(self):
         self.checker.all_kept([node.name for node in self._members()])
 
     def live_with_stale_leaders(self, duration_ms):
         """Isolate, pause and replace leaders while sending reads to every node that believes it leads."""
         self.delay_ms = 1.0
         for node in self.nodes.values():
-            node.flush_ms = 0.5
+            self.flush_ms[node.name] = 0.5
             node.rate = self.rng.choice((1.0, 1 + CLOCK_DRIFT))
         self.at(0, self._read_everywhere)
         self.at(120 + self.rng.random() * 100, self._make_stale)
@@ -456,9 +357,9 @@ class World:
 
     def live_with_power_cuts(self, duration_ms):
         """Slow disks, quick elections and frequent power cuts, so that replicated entries do get lost."""
-        self.drop, self.duplicate, self.delay_ms = 0.02, 0.3, 3.0
+        self.loss, self.duplication, self.delay_ms = 0.02, 0.3, 3.0
         for node in self.nodes.values():
-            node.flush_ms = 10
+            self.flush_ms[node.name] = 10
         self.at(0, self._act)
         self.at(250, self._cut_power)
         self.run(duration_ms)
@@ -467,7 +368,7 @@ class World:
         """Let one follower fall behind, so that only unflushed copies of the latest entries exist; then cut power."""
         rng = self.rng
         self.at(300 + rng.random() * 200, self._cut_power)
-        self.blocked.clear()
+        self.cut.clear()
         self.starved.clear()
         leaders = self.leaders()
         if not leaders:
@@ -478,7 +379,7 @@ class World:
         cut_ms = 10 + rng.random() * 40
         for name in rng.choice(([follower], [follower], [leader], [leader, follower])):
             self.at(cut_ms, partial(self.crash, name, power_cut=rng.random() < 0.9))
-            self.at(cut_ms + rng.random() * 10, self._restart, name)
+            self.at(cut_ms + rng.random() * 10, self.restart, name)
         if rng.random() < 0.7:
             self.at(cut_ms, self.starved.add, follower)
         self.at(cut_ms + rng.random() * 70, self._isolate, leader)
@@ -486,11 +387,11 @@ class World:
     def _isolate(self, name):
         self._cut_off(name)
         self.starved.clear()
-        self.at(150 + self.rng.random() * 150, self.blocked.clear)
+        self.at(150 + self.rng.random() * 150, self.cut.clear)
 
     def _read_everywhere(self):
         self.at(3, self._read_everywhere)
-        leaders = [node for node in self.leaders() if node.paused_until <= self.now]
+        leaders = [node for node in self.leaders() if self.is_running(node.name)]
         for node in leaders:
             self.read(node)
         if leaders and self.rng.random() < 0.4:
@@ -499,7 +400,7 @@ class World:
     def _make_stale(self):
         rng = self.rng
         self.at(200 + rng.random() * 100, self._make_stale)
-        self.blocked.clear()
+        self.cut.clear()
         self.receives_late = None
         self.delay_ms = 1.0
         leaders = self.leaders()
@@ -514,9 +415,9 @@ class World:
             self.receives_late = node.name
             self.at(40 + rng.random() * 40, self._cut_off, node.name)
         elif draw < 0.45:
-            self.blocked |= {(other, node.name) for other in others}
+            self.cut |= {(other, node.name) for other in others}
         elif draw < 0.6:
-            node.paused_until = self.now + 60 + rng.random() * 60
+            self.pause(node.name, 60 + rng.random() * 60)
         elif draw < 0.8:
             # TimeoutNow arrives late, and the old leader receives no messages.
             self.delay_ms = rng.choice((1, 150))
@@ -525,12 +426,12 @@ class World:
         else:
             for name in rng.sample(others, len(others) - rng.randrange(2)):
                 self.crash(name)
-                self.at(rng.random() * 5, self._restart, name)
+                self.at(rng.random() * 5, self.restart, name)
             self._cut_off(node.name)
 
     def _cut_off(self, name):
         self.delay_ms = 1.0
-        self.blocked |= {(name, other) for other in self.nodes} | {(other, name) for other in self.nodes}
+        self.isolate(name)
 
     def _members(self):
         latest = max(
@@ -538,7 +439,7 @@ class World:
         )
         return [self.nodes[name] for name in latest.raft.membership]
 
-    def _is_whole(self):
+    def is_whole(self):
         """Return whether all members follow one leader and hold all committed entries, including one since the
         faults ended.
         """
@@ -554,13 +455,3 @@ class World:
             node.raft.term == raft.term and node.raft.commit >= target and node.disk.last >= target
             for node in members
         )
-
-    def describe(self):
-        return [
-            (
-                n.name,
-                n.raft
-                and (n.raft.role.value, n.raft.term, n.raft.commit, n.raft.log.last_index, n.raft.membership),
-            )
-            for n in self.nodes.values()
-        ]

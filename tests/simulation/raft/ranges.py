@@ -1,38 +1,37 @@
 """Simulates a Raft group whose log is a real range on a simulated disk, with clients, power cuts and partitions.
 
 A run is in virtual time and determined by its seed. The world tracks every acknowledged batch, every byte that was
-readable below a high watermark, and what each disk must hold. `Checker` checks Raft's invariants, and `Recovered`
+readable below a high watermark, and what each disk must hold. `Checker` checks Raft's invariants, and `_recovered`
 describes what a power cut may leave.
 """
 
 from __future__ import annotations
 
-import random
 import uuid
-from collections import deque
-
-from msgspec import structs
+from collections import Counter
 
 from broker.replicas.raft.range_group import RangeGroup
 from raftish.core import membership as members
 from raftish.core.config import Config
 from raftish.core.entries import Entry, HardState
 from raftish.core.membership import Change, ChangeRefused, Membership, Step
-from raftish.core.messages import AppendRequest
+from raftish.core.messages import PeerPayload
 from raftish.core.outbox import Output
 from raftish.core.raft import NotLeader, NotNow
 from raftish.host.group import GroupFailed
-from raftish.host.host import Host
+from storage.log.replicated.install_snapshot import is_taking_over
 from storage.recovery.check import check_directory
 from storage.recovery.replica_recovery import ReplicaRecovery, create_replica, open_replica
 from storage.segment.cache import SegmentCache
 from storage.segment.layout import LogConfig, RangeHooks, RangeIdentity
+from storage.segment.numbering import NORMAL
+from storage.segment.payloads import Batch, decode
 from storage.segment.producers import ProducerBudget, ProducerStates
 from tests.simulation.raft.checker import Checker, require
-from tests.simulation.raft.world import Disk as Device
+from tests.simulation.raft.core import Disk as Device
+from tests.simulation.raft.group import GroupSimulation, HostedNode
 from tests.support.file_log import FileHardStates
 from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import TRANSACTIONAL_BIT, parse_header, validate_produced
 from wire.records.encoding import Record, build_batch
@@ -63,50 +62,24 @@ GROUP = 1
 RETRY = {ErrorCode.not_leader_or_follower, ErrorCode.kafka_storage_error}
 
 
-class Clock:
-    """The scheduler of one incarnation of a node. It runs nothing while paused or after a crash."""
+class Node(HostedNode):
+    """One incarnation of a node, from start to crash."""
 
-    def __init__(self, world):
-        self.alive = True
-        self.paused_until = 0.0
-        self._world = world
-        self._ready = deque()
-
-    def now_ms(self):
-        return self._world.scheduler.now_ms()
-
-    def monotonic_ms(self):
-        return self._world.scheduler.monotonic_ms()
-
-    def call_soon(self, callback, *args):
-        self._ready.append((callback, args))
-        self._world.scheduler.call_soon(self._next)
-
-    def call_later(self, delay_ms, callback, *args):
-        return self._world.scheduler.call_later(delay_ms, self.call_soon, callback, *args)
-
-    def _next(self):
-        if not self.alive:
-            return
-        wait_ms = self.paused_until - self._world.now
-        if wait_ms > 0:
-            self._world.scheduler.call_later(wait_ms, self._next)
-            return
-        callback, args = self._ready.popleft()
-        callback(*args)
-
-
-class Node:
-    def __init__(self, name, device):
-        self.name = name
-        self.device = device
-        """The state that was reported to the core as durable."""
-        self.disk = SimDisk()
-        self.clock = None
-        self.host = None
-        self.range = None
-        self.flush_ms = 3.0
+    def __init__(self, world, name):
+        self.clock, self.disk, self.device = world.boot(name), world.disks[name], world.devices[name]
+        hard_states = FileHardStates(self.disk, self.clock, "hard-states")
+        super().__init__(world, name, LIMITS, hard_states)
+        self.found_hard_state = hard_states.found.get(GROUP, HardState(0, None))
         self.deliveries = []
+
+    def received(self, group, message):
+        if not isinstance(message, PeerPayload):
+            self.deliveries.append((message, self.raft.term, self.clock.monotonic_ms()))
+        super().received(group, message)
+
+    def received_beats(self, peer, incarnation, beats):
+        for beat in beats:
+            self.received(*beat)
 
     @property
     def replica(self):
@@ -116,40 +89,27 @@ class Node:
     def raft(self):
         return self.range.group.raft
 
-    @property
-    def awake(self):
-        return self.host is not None and self.range.group.failure is None
 
+class RangeSimulation(GroupSimulation):
+    recovery_ms = 8000
 
-class World:
     def __init__(self, seed, voters=3, *, log=LOG):
-        self.seed = seed
-        self.rng = random.Random(seed)
-        self.scheduler = SimScheduler(start_ms=1_000_000, seed=seed)
+        super().__init__(seed, voters)
         self.log = log
-        self.membership = Membership(frozenset(range(1, voters + 1)))
-        self.nodes = {name: Node(name, Device(self.membership)) for name in sorted(self.membership.voters)}
-        devices = {node.name: node.device for node in self.nodes.values()}
-        self.checker = Checker(devices, LIMITS.election_timeout_ms, 20)
-        self.blocked = set()
-        self.drop = self.duplicate = 0.0
-        self.delay_ms = 2.0
+        self.membership = Membership(frozenset(self.names))
+        self.devices = {name: Device(self.membership) for name in self.names}
+        """The state that was reported to each core as durable."""
+        self.checker = Checker(self.devices, LIMITS.election_timeout_ms, 20)
+        self.starts = [0] * PARTITIONS
+        """The log start offsets. They stand in for committed metadata."""
         self.segment_ids = 1
         self.readable = [{} for _ in range(PARTITIONS)]
         """Per partition, base offset -> (end offset, bytes) of all that was ever below a high watermark."""
         self.clients = [Client(self, number) for number in range(6)]
-        self.counts = {"truncations": 0, "rolls undone": 0, "recoveries": 0, "reads": 0}
-        self.faulty = False
-        for node in self.nodes.values():
-            self.create(node)
+        self.counts = Counter()
+        for name in self.names:
+            self.create(name)
         self._tick_reads()
-
-    @property
-    def now(self):
-        return self.scheduler._now_ms
-
-    def later(self, delay_ms, callback, *args):
-        self.scheduler.call_later(delay_ms, callback, *args)
 
     # Nodes.
 
@@ -160,11 +120,11 @@ class World:
     def hooks(self):
         return RangeHooks(self.allocate)
 
-    def create(self, node):
+    def create(self, name):
         made = []
-        node.disk.scheduler = self.scheduler
+        self.disks[name] = SimDisk(self.scheduler, flush_delay_ms=lambda path: self.flush_delay_ms(name))
         create_replica(
-            node.disk,
+            self.disks[name],
             self.scheduler,
             lambda log, error: made.append(log),
             directory=FOLDER,
@@ -179,9 +139,12 @@ class World:
         )
         self.scheduler.run_until(lambda: made)
         made[0].close()
-        self.start(node)
+        self.start(name)
 
     def open(self, node, scheduler):
+        node.was_named = is_taking_over(node.disk, FOLDER)
+        for finding in check_directory(node.disk, FOLDER):
+            require(not finding.damaged, "recovery reports a crash as corruption:", finding)
         return open_replica(
             node.disk,
             scheduler,
@@ -194,18 +157,12 @@ class World:
             cache=SegmentCache(max_files=2, max_runs=40),
         )
 
-    def start(self, node):
-        clock = node.clock = Clock(self)
-        node.disk.scheduler = clock
-        node.disk.flush_delay_ms = lambda path: node.flush_ms * self.rng.random() * 2
-        hard_states = FileHardStates(node.disk, clock, "hard-states")
+    def start(self, name):
+        node = self.members[name] = Node(self, name)
+        clock, hard_state = node.clock, node.found_hard_state
         replica, _ = self.open(node, clock)
         replica.writer._drop_child = self._counted(replica.writer._drop_child)
-        hard_state = hard_states.found.get(GROUP, HardState(0, None))
         self._recovered(node, replica, hard_state)
-        node.host = Host(
-            node.name, LIMITS, clock, hard_states, Wire(self, node.name), self.rng.random, tick_ms=10
-        )
         self.checker.restarted(node.name, clock.monotonic_ms())
         if replica.commit_index:
             self.checker.commit(node.name, replica.commit_index, hard_state.term, leads=False)
@@ -225,7 +182,6 @@ class World:
 
     def _watch(self, node, raft):
         take_output, persisted, take_for_driver = raft.take_output, raft.persisted, raft.log.take_for_driver
-        node.deliveries.clear()
 
         def taken():
             output = take_output()
@@ -256,85 +212,72 @@ class World:
 
         raft.take_output, raft.persisted, raft.log.take_for_driver = taken, settled, written_by_leader
 
-    def _recovered(self, node, replica, hard_state):
-        """Check that the recovered log is a prefix of the log at some moment since the last flush."""
+    def _as_found(self, node, replica):
         device = node.device
         found = []
-        index = 1
-        while index <= replica.last_index:
+        while (index := replica.first_index + len(found)) <= replica.last_index:
             found += [
                 Entry(stored.term, stored.index, stored.kind, stored.payload)
                 for stored in replica.chain.entries(index, replica.last_index, 500)
             ]
-            index = found[-1].index + 1
-        states = [list(device.entries)]
+        device.base = replica.first_index - 1
+        device.base_term = replica.chain.term_at(device.base)
+        device.base_membership = dict(RangeGroup(node.name, replica).members_in_log())[device.base]
+        device.entries = found
+        return found
+
+    def _recovered(self, node, replica, hard_state):
+        """Check that the recovered log is a prefix of the log at some moment since the last flush."""
+        device = node.device
+        base = device.base
+        states_ = [list(device.entries)]
         sure = len(device.entries)
         for output in device.pending:
-            state = states[-1]
+            state = states_[-1]
             if output.truncate_from is not None:
-                state = state[: output.truncate_from - 1]
+                state = state[: output.truncate_from - base - 1]
                 sure = min(sure, len(state))
-            states.append(state + list(output.entries))
-        require(len(found) >= sure, node.name, "has lost entries", len(found), "of", sure)
-        require(
-            any(found == state[: len(found)] for state in states),
-            node.name,
-            "has a log that was never written:",
-            [(entry.term, entry.index) for entry in found][-8:],
-        )
+            states_.append(state + list(output.entries))
+        found = self._as_found(node, replica)
         device.pending.clear()
-        device.entries = found
         device.hard_state = hard_state
         self.counts["recoveries"] += 1
+        committed = self.checker.committed
+        if node.was_named:
+            self.counts["snapshot installations finished at startup"] += 1
+            require(replica.commit_index == replica.last_index, node.name, "installed uncommitted entries")
+        else:
+            require(
+                device.base <= base,
+                node.name,
+                "has lost the start of its log, up to",
+                device.base,
+                "not",
+                base,
+            )
+            require(replica.last_index >= base + sure, node.name, "has lost entries", replica.last_index)
+            kept = found[base - device.base :]
+            require(
+                any(kept == state[: len(kept)] for state in states_),
+                node.name,
+                "has a log that was never written:",
+                [(entry.term, entry.index) for entry in kept][-8:],
+            )
+        sure_of = found if node.was_named else found[: base - device.base]
+        for entry in sure_of:
+            require(committed[entry.index][0] == entry, node.name, "has another entry at", entry.index)
 
-    def power_cut(self, node, keep="random"):
-        if node.host is not None:
-            node.host.close()
-            node.clock.alive = False
-            node.host = None
-            node.disk = node.disk.crash(self.rng.getrandbits(40), keep=keep)
-            self.checker.crashed(node.name)
-
-    def kill(self, node):
-        if node.host is not None:
-            node.host.close()
-            node.clock.alive = False
-            node.host = None
-            node.disk = node.disk.kill()
-            self.checker.crashed(node.name)
-
-    def restart(self, node):
-        if node.host is None:
-            self.start(node)
+    def on_crash(self, name):
+        self.checker.crashed(name)
 
     def leaders(self):
-        return [node for node in self.nodes.values() if node.awake and node.replica.leads]
-
-    # Links.
-
-    def send(self, source, target, message):
-        rng = self.rng
-        if (source, target) in self.blocked or rng.random() < self.drop or target not in self.nodes:
-            return
-        self.later(rng.random() * self.delay_ms, self._arrive, message)
-        if rng.random() < self.duplicate:
-            self.later(rng.random() * self.delay_ms * 10, self._arrive, message)
-
-    def _arrive(self, message):
-        node = self.nodes[message.target]
-        if node.host is not None:
-            node.clock.call_soon(self._deliver, node, message)
-
-    def _deliver(self, node, message):
-        node.deliveries.append((message, node.raft.term, node.clock.monotonic_ms()))
-        node.host.received(GROUP, message)
+        return [node for node in self.members.values() if node.replica.leads]
 
     # Readers.
 
     def _tick_reads(self):
-        self.later(7, self._tick_reads)
-        node = self.rng.choice(list(self.nodes.values()))
-        if node.awake:
+        self.at(7, self._tick_reads)
+        if node := self.members.get(self.rng.choice(self.names)):
             self.read(node, self.rng.randrange(PARTITIONS))
 
     def read(self, node, partition, *, whole=False):
@@ -408,148 +351,83 @@ class World:
 
     # A whole run.
 
-    def live_through(self, faults_ms):
-        self.faulty = True
-        self._links()
+    def start_clients(self):
         for client in self.clients:
-            self.later(self.rng.random() * 20, client.act)
-        self.later(self.rng.random() * 150, self._fault)
-        self.later(30, self._look)
-        self.scheduler.advance(faults_ms)
-        self.faulty = False
-        self.heal()
-        self.scheduler.run_until(self.is_whole, max_ms=8000)
-        self.check_at_rest()
-
-    def heal(self):
-        self.blocked.clear()
-        self.drop = self.duplicate = 0.0
-        self.delay_ms = 2.0
-        for node in self.nodes.values():
-            node.flush_ms = 3.0
-            if node.clock is not None:
-                node.clock.paused_until = 0.0
-            if node.host is not None and node.range.group.failure is not None:
-                raise AssertionError(f"{node.name} failed: {node.range.group.failure}")
-            self.restart(node)
+            self.at(self.rng.random() * 20, client.act)
+        self.at(30, self._look)
 
     def is_whole(self):
+        for node in self.members.values():
+            require(node.range.group.failure is None, node.name, "failed:", node.range.group.failure)
         if any(not client.is_idle for client in self.clients) or len(self.leaders()) != 1:
             return False
         leader = self.leaders()[0]
         last = leader.replica.last_index
         return all(
-            node.awake
-            and node.replica.last_index == last == node.replica.commit_index
+            node.replica.last_index == last == node.replica.commit_index
             and not node.device.pending
             and node.replica.writer._sealer.state == "IDLE"
             and not node.replica.writer._rolled
-            for node in self.nodes.values()
+            for node in self.members.values()
         )
 
+    def committed_entries(self):
+        return [known[0] for known in self.checker.committed[1:]]
+
     def check_at_rest(self):
-        self.checker.all_kept(list(self.nodes))
-        first = next(iter(self.nodes.values()))
-        wanted = first.device.entries
-        for node in self.nodes.values():
-            require(node.device.entries == wanted, node.name, "has another log than", first.name)
+        self.checker.all_kept(self.names)
+        committed = self.committed_entries()
+        for node in self.members.values():
+            device, replica = node.device, node.replica
+            require(device.entries == committed[device.base :], node.name, "has another log")
+            require(replica.last_index == len(committed), node.name, "ends at", replica.last_index)
             self.check_against_files(node)
             for finding in check_directory(node.disk, FOLDER):
                 require(finding.status == "ok", finding)
             for partition in range(PARTITIONS):
-                batches = self.read(node, partition, whole=True)
-                log = node.replica.partition(partition)
-                require(log.high_watermark == log.end_offset, "not all is readable at rest")
-                check_rebuilt(log, batches)
+                log = replica.partition(partition)
+                ends, epochs, producers = rebuilt(committed, partition, replica.first_index)
+                require(log.high_watermark == log.end_offset == ends, node.name, "ends at", log.end_offset)
+                require(states(log.producers) == states(producers), node.name, "has other producers")
+                require(log.epochs == epochs, node.name, "has leader epochs", log.epochs, "not", epochs)
+                require(log.log_start_offset <= self.starts[partition], node.name, "hides too much")
+                found = [parse_header(one.data) for one in self.read(node, partition, whole=True)]
+                wanted = [
+                    one
+                    for _, one in batches_of(committed, partition)
+                    if one.last_offset >= log.log_start_offset
+                ]
+                require(found == wanted, node.name, "serves other batches than the committed ones")
         for client in self.clients:
-            client.check(first)
-        require(
-            len({tuple(s.segment_id for s in n.replica.segments) for n in self.nodes.values()}) == 1,
-            "rolls differ",
-        )
-        for node in self.nodes.values():
-            self.kill(node)
-            self.restart(node)
+            client.check(committed)
+        chains = [
+            [one.segment_id for one in reversed(node.replica.segments)] for node in self.members.values()
+        ]
+        require(all(len(set(ids)) == 1 for ids in zip(*chains, strict=False)), "rolls differ")
+        for name in self.names:
+            self.crash(name, keep=self.rng.choice(("none", "sectors")))
+            self.start(name)
 
     def _look(self):
         if self.faulty:
-            self.later(40, self._look)
-            node = self.rng.choice(list(self.nodes.values()))
-            if node.awake:
+            self.at(40, self._look)
+            if node := self.members.get(self.rng.choice(self.names)):
                 self.check_against_files(node)
-
-    def _links(self):
-        self.drop, self.duplicate = self.rng.choice(((0, 0), (0.1, 0.1), (0.25, 0.05)))
-        self.delay_ms = self.rng.choice((1, 3, 15))
-
-    def _fault(self):
-        rng = self.rng
-        if not self.faulty:
-            return
-        self.later(20 + rng.random() * 110, self._fault)
-        nodes = list(self.nodes.values())
-        names = list(self.nodes)
-        leading = self.leaders()
-        node = rng.choice(leading) if leading and rng.random() < 0.6 else rng.choice(nodes)
-        draw = rng.random()
-        if draw < 0.28:
-            self.power_cut(node, rng.choice(("random", "random", "sectors", "none")))
-            self.later(rng.random() * 120, self.restart, node)
-            if rng.random() < 0.15:
-                for other in nodes:
-                    self.power_cut(other)
-                    self.later(rng.random() * 60, self.restart, other)
-        elif draw < 0.33:
-            self.kill(node)
-            self.later(rng.random() * 60, self.restart, node)
-        elif draw < 0.55:
-            self.blocked |= {(node.name, other) for other in names} | {(other, node.name) for other in names}
-            self.later(60 + rng.random() * 250, self.blocked.clear)
-        elif draw < 0.62:
-            self.blocked |= {(node.name, other) for other in names}
-        elif draw < 0.70:
-            if node.clock is not None:
-                node.clock.paused_until = self.now + rng.random() * 300
-        elif draw < 0.76:
-            node.flush_ms = rng.choice((0.5, 3, 40))
-        elif draw < 0.80 and node.awake and node.raft.is_leader:
-            self._change(node)
-        else:
-            self.blocked.clear()
-            self._links()
+                if node.raft.is_leader and self.rng.random() < 0.1:
+                    self._change(node)
 
     def _change(self, node):
         """Add or remove an unreachable learner, to produce entries that belong to no partition."""
         group = node.range.group
         try:
             if self.rng.random() < 0.3:
-                group.transfer(self.rng.choice(list(self.nodes)))
+                group.transfer(self.rng.choice(self.names))
             elif 99 in node.raft.membership:
                 group.change_members(Change(Step.REMOVE, 99))
             else:
                 group.change_members(Change(Step.ADD_LEARNER, 99))
         except (NotLeader, NotNow, ChangeRefused, GroupFailed):
             pass
-
-
-class Wire:
-    def __init__(self, world, node):
-        self._world = world
-        self._node = node
-
-    def send(self, peer, messages):
-        for _, message in messages:
-            if isinstance(message, AppendRequest):
-                # Copy the data, as a socket does, so that no memory is shared with the sender.
-                entries = tuple(
-                    Entry(e.term, e.index, e.kind, bytes(memoryview(e.payload))) for e in message.entries
-                )
-                message = structs.replace(message, entries=entries)
-            self._world.send(self._node, peer, message)
-
-    def send_beats(self, peer, incarnation, beats):
-        for _, message in beats:
-            self._world.send(self._node, peer, message)
 
 
 class Client:
@@ -574,12 +452,12 @@ class Client:
     def act(self):
         world, rng = self.world, self.world.rng
         if world.faulty or not self.is_idle:
-            world.later(2 + rng.random() * 12, self.act)
+            world.at(2 + rng.random() * 12, self.act)
         leaders = world.leaders()
         if not leaders:
             return
         node = rng.choice(leaders)
-        if node.clock.paused_until > world.now:
+        if not world.is_running(node.name):
             return
         for partition in range(PARTITIONS):
             if self.open[partition] is None:
@@ -634,17 +512,16 @@ class Client:
 
         replica.when_durable(appended.lsn, durable)
 
-    def check(self, node):
+    def check(self, committed):
         """Check that batches appear once and in order, and acknowledged ones at their reported offsets."""
         for partition in range(PARTITIONS):
             mine = {}
             expected = 0
-            for batch in self.world.read(node, partition, whole=True):
-                if batch.producer_id == self.producer_id:
-                    header = parse_header(batch.data)
+            for _, header in batches_of(committed, partition):
+                if header.producer_id == self.producer_id:
                     require(header.base_sequence == expected, "duplicated or lost:", header, "not", expected)
                     expected += header.record_count
-                    mine[header.base_sequence] = (batch.base_offset, batch.last_offset)
+                    mine[header.base_sequence] = (header.base_offset, header.last_offset)
             for at, sequence, base, last in self.acknowledged:
                 if at == partition:
                     require(mine.get(sequence) == (base, last), "acknowledged and lost:", sequence, base)
@@ -654,16 +531,25 @@ def states(producers):
     return {key: (state.epoch, state.batches) for key, state in producers.states.items()}
 
 
-def check_rebuilt(log, batches):
-    """Check that producer state and leader epochs match those rebuilt from the whole log."""
-    rebuilt = ProducerStates(ProducerBudget(1000, 1000))
+def batches_of(committed, partition):
+    for entry in committed:
+        content = decode(entry.payload, entry.term) if entry.kind == NORMAL else None
+        if isinstance(content, Batch) and content.partition == partition:
+            yield entry, content.header
+
+
+def rebuilt(committed, partition, first_index):
+    """Return a partition's end offset, leader epochs from `first_index` on, and producers, derived from
+    `committed`.
+    """
+    end = 0
     epochs = []
-    for batch in batches:
-        header = parse_header(batch.data)
+    producers = ProducerStates(ProducerBudget(1000, 1000))
+    for entry, header in batches_of(committed, partition):
+        require(header.base_offset == end, "a gap in what was committed")
+        end = header.last_offset + 1
+        if entry.index >= first_index and (not epochs or epochs[-1][0] != entry.term):
+            epochs.append((entry.term, header.base_offset))
         if header.producer_id >= 0:
-            rebuilt.update(header, batch.base_offset, 0)
-        if not epochs or epochs[-1][0] != batch.term:
-            epochs.append((batch.term, batch.base_offset))
-        require(header.leader_epoch == batch.term, "a batch of another term than its entry")
-    require(states(rebuilt) == states(log.producers), "other producers than in the log")
-    require(epochs == log.epochs, "other leader epochs than in the log:", log.epochs, epochs)
+            producers.update(header, header.base_offset, 0)
+    return end, epochs, producers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from raftish.core.liveness import NodeLiveness
 from raftish.core.messages import Heartbeat, HeartbeatResponse
 from tests.simulation.raft.checker import Checker, require
-from tests.simulation.raft.world import TICK_MS, World
+from tests.simulation.raft.core import TICK_MS, CoreSimulation
 
 SETTLE_MS = 3000
 
@@ -28,14 +28,13 @@ class IdleChecker(Checker):
             self.answers[target, source] = (term, now_ms)
 
 
-class IdleWorld(World):
+class IdleSimulation(CoreSimulation):
     """Does for one group what `Host` does for many. A quiescent replica gets no ticks."""
 
     checker_type = IdleChecker
 
     def __init__(self, seed, voters, **options):
         self._is_busy = False
-        self._faulty = False
         self.faults_while_quiescent = 0
         super().__init__(seed, voters, **options)
         self.at(0, self._send_node_heartbeats)
@@ -45,7 +44,7 @@ class IdleWorld(World):
         super().start(name)
 
     def _running(self):
-        return [n for n in self.nodes.values() if n.raft is not None and n.paused_until <= self.now]
+        return [n for n in self.nodes.values() if self.is_running(n.name)]
 
     def _tick(self):
         self.at(TICK_MS, self._tick)
@@ -79,23 +78,12 @@ class IdleWorld(World):
             super()._send(message)
 
     def _send_datagram(self, source, target, message):
-        rng = self.rng
-        if (source, target) in self.blocked or rng.random() < self.drop:
-            return
-        datagram = source, target, self.nodes[source].incarnation, message
-        self.at(rng.random() * self.delay_ms, self._deliver_datagram, *datagram)
-        if rng.random() < self.duplicate:
-            self.at(rng.random() * self.delay_ms * 20, self._deliver_datagram, *datagram)
+        self.carry(
+            (source, target), self._deliver_datagram, source, target, self.nodes[source].incarnation, message
+        )
 
     def _deliver_datagram(self, source, target, incarnation, message):
         node = self.nodes[target]
-        if node.raft is None:
-            return
-        if node.paused_until > self.now:
-            self.at(
-                node.paused_until - self.now, self._deliver_datagram, source, target, incarnation, message
-            )
-            return
         now_ms = self.clock(node)
         if node.liveness.has_restarted(source, incarnation):
             node.raft.node_restarted(source, now_ms)
@@ -111,7 +99,7 @@ class IdleWorld(World):
             super()._act()
 
     def _burst(self):
-        if self._faulty:
+        if self.faulty:
             self._is_busy = True
             self._act()
             self.at(self.rng.random() * 30, setattr, self, "_is_busy", False)
@@ -120,7 +108,7 @@ class IdleWorld(World):
     def _fault(self):
         if self.rng.random() < 0.6:
             # Leave time for the group to quiesce.
-            self.blocked.clear()
+            self.cut.clear()
             self.at(150 + self.rng.random() * 150, self._fault)
         else:
             self.faults_while_quiescent += any(node.raft.is_quiescent for node in self.leaders())
