@@ -212,7 +212,6 @@ class Raft:
             return True
         if now_ms < self._timeout_at_ms or self.following.quiescence.is_quiescent:
             return self.following.quiescence.tick()
-        self.following.quiescence.end()
         self._arm_timeout()
         if self.role is Role.CANDIDATE and self.membership.voters == {self.node_id}:
             return False  # it waits only for the flush of its own vote, which another term would repeat
@@ -222,6 +221,7 @@ class Raft:
             return True
         if not self._is_electable():
             return False
+        self.following.quiescence.end()
         self._start_pre_vote()
         return True
 
