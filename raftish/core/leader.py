@@ -62,6 +62,9 @@ class Leadership:
         self._round_wanted = True
         self._barrier_round = 0
         self._barrier_round_wanted = False
+        self._spared: set[int] = set()
+        """The followers that barriers leave out until the next heartbeat, because a majority has answered first."""
+        self._barrier_round_at_tick = 0
         self._flush_index = 0
         """All replicas are to flush the log up to here. Later entries may stay in the page cache for now."""
         self._last_beat = raft.now_ms // raft.config.heartbeat_ms
@@ -143,6 +146,7 @@ class Leadership:
 
     def members_changed(self, now_ms: float) -> None:
         self._quorum_until_ms = NEVER
+        self._include_spared()
         wanted = [node for node in self._raft.membership if node != self._id]
         for node in wanted:
             if node not in self.progress:
@@ -222,6 +226,8 @@ class Leadership:
         if progress is not None:
             progress.barrier_round = max(progress.barrier_round, message.round)
             progress.written = max(progress.written, message.written)
+            if not self._spared and self.barriers and not self._barrier_round_wanted:
+                self._spare_slower_followers()
 
     def on_catch_up_request(self, message: CatchUpRequest) -> None:
         last_index = self._log.last_index
@@ -250,11 +256,34 @@ class Leadership:
         self.barriers.append((context, self._log.last_index, self._barrier_round + 1))
         self._barrier_round_wanted = True
 
+    def _spare_slower_followers(self) -> None:
+        """If a majority has satisfied the latest round, use only that majority for the next rounds."""
+        if self.quiescence.is_quiescent:
+            return  # No heartbeat would follow.
+        index = self.barriers.last_index
+        answered = {
+            node
+            for node, progress in self.progress.items()
+            if progress.barrier_round == self._barrier_round and progress.written >= index
+        }
+        if self._raft.membership.is_majority({self._id, *answered}):
+            self._spared = self.progress.keys() - answered
+
+    def _include_spared(self) -> None:
+        """Ask all followers again, because one of the others may have failed or slowed down."""
+        if self._spared:
+            self._spared.clear()
+            self._barrier_round_wanted |= bool(self.barriers)
+
     def _send_barrier_round(self) -> None:
         """Send the current round to the voters that have not got it with an append."""
         raft = self._raft
         for node, progress in self.progress.items():
-            if progress.sent_barrier_round < self._barrier_round and node in raft.membership.voters:
+            if (
+                progress.sent_barrier_round < self._barrier_round
+                and node not in self._spared
+                and node in raft.membership.voters
+            ):
                 self._outbox.send(
                     BarrierRequest(self._id, node, raft.term, self._barrier_round, self.barriers.last_index)
                 )
@@ -321,7 +350,10 @@ class Leadership:
             self._round_wanted = True
             # A BarrierRequest or its response may have been lost.
             self._barrier_round_wanted |= bool(self.barriers)
-        again = False
+        if self._round_wanted or (self.barriers and self.barriers.first_round <= self._barrier_round_at_tick):
+            self._include_spared()
+        self._barrier_round_at_tick = self._barrier_round
+        again = self._barrier_round_wanted and bool(self.barriers)
         for progress in self.progress.values():
             again |= progress.tick(now_ms)
         return again or self._round_wanted
@@ -358,7 +390,8 @@ class Leadership:
     def _send_appends(self, node: int, progress: Progress, barrier_round: int) -> None:
         """Send what the follower lacks. The append that reaches the end of the log carries `barrier_round`."""
         raft, log = self._raft, self._log
-        while (progress.next <= log.last_index or progress.stage is PROBE) and progress.may_send:
+        due_index = self._flush_index if node in self._spared else log.last_index
+        while (progress.next <= due_index or progress.stage is PROBE) and progress.may_send:
             first = progress.next
             prev_term = log.term_at(first - 1)
             if prev_term is None or not log.can_read(first):

@@ -587,9 +587,14 @@ class Raft:
     def _on_pre_vote_request(self, message: PreVoteRequest) -> None:
         if message.suspect:
             self._known_suspects.add(message.source)
+        is_up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
+        if not is_up_to_date and self.leader is not None and not self._leader_is_fresh():
+            # Barriers leave some followers behind. A failover must not take longer because one of them timed out first.
+            soon_ms = self.now_ms + self.config.heartbeat_ms * self._jitter()
+            self._timeout_at_ms = min(self._timeout_at_ms, soon_ms)
         granted = (
             message.term > self.term
-            and self.log.is_up_to_date(message.last_index, message.last_term)
+            and is_up_to_date
             and self.rebuild.allows_vote(message.last_term, message.last_index)
             and not self._leader_is_fresh()
             and not self._abstains()

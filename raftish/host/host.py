@@ -21,7 +21,6 @@ from raftish.core.liveness import NodeLiveness
 from raftish.core.membership import Membership
 from raftish.core.messages import (
     NO_ROUND,
-    BarrierResponse,
     Heartbeat,
     HeartbeatResponse,
     Message,
@@ -167,11 +166,8 @@ class Host:
     def received(self, number: int, message: Message) -> None:
         group = self.groups.get(number)
         if group is not None and group.failure is None and message.target == self.node:
-            raft = group.raft
-            raft.step(message, self.now_ms())
-            # The second follower's response usually finds that the first has completed the barrier.
-            is_surplus = type(message) is BarrierResponse and raft.leadership and not raft.leadership.barriers
-            if not is_surplus and group not in self._woken:
+            group.raft.step(message, self.now_ms())
+            if group not in self._woken:
                 self.wake(group)
         elif group is None and type(message) is PreVoteRequest and message.target == self.node:
             # The replica may be about to open, and the candidate would not ask again for up to two timeouts.

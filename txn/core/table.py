@@ -21,7 +21,7 @@ MAX_TIMER_MS: Final = 60_000
 ABORTS_PER_STEP: Final = 200
 """How many transactions the coordinator aborts at once of its own accord. Thousands would stall the event loop."""
 SPARE_SEQS: Final = 1 << 20
-"""A term ends with this many txn_seqs left, far more than transactions can begin until it has ended."""
+"""The leader steps down when its term has this many txn_seqs left. They serve the requests that arrive meanwhile."""
 SMALL_NAME_BYTES: Final = 2_048
 """Up to this `Transaction.name_bytes`, the limit on open transactions bounds their memory."""
 _OPEN, _MEMORY = Resource.OPEN_TRANSACTIONS, Resource.TRANSACTION_MEMORY_BYTES
@@ -38,7 +38,7 @@ class TransactionTable:
         by_key: Every transaction that has a record.
         by_deadline: (deadline, key, transaction) of those that are open or ending, sorted.
         on_deadline: Called with each open one that is past its deadline (T9).
-        end_term: Called once, when the term's txn_seqs are about to run out. A later term has new ones.
+        end_term: Makes the leader step down. Called once, at `SPARE_SEQS`, because the next term has new txn_seqs.
     """
 
     def __init__(self, journal: Journal, scheduler: Scheduler, node: Node, shards: range, term: int) -> None:

@@ -134,7 +134,8 @@ def test_writes_behind_a_barrier_share_one_append_and_do_not_delay_a_commit(comm
     else:
         cluster.advance(2 * ROUND_TRIP_MS)
     assert all(client.answers for client in clients)
-    assert appends == [1, 1] + [3 + commits] * 2
+    # Only a flush takes the second append to the follower that answered last.
+    assert appends == ([1, 1, 4, 4] if commits else [1, 1, 3])
 
 
 def test_flushing_each_write_at_once_makes_the_commit_wait_for_a_second_flush():

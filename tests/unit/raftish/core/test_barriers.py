@@ -66,6 +66,67 @@ def test_barrier_waits_for_replication_but_not_for_a_flush():
     assert (completed(rig), rig.raft.commit) == ([("b", 2)], 1)
 
 
+def write_with_barrier(rig, name):
+    """Return the followers that get a message."""
+    rig.raft.propose([name.encode()], rig.now, flush=False)
+    rig.raft.barrier(name, rig.now)
+    return {message.target for message in rig.take()}
+
+
+def after_first_round(voters, *first_to_answer):
+    rig = Rig(voters).elect()
+    assert write_with_barrier(rig, "a") == set(rig.others())
+    for node in (*first_to_answer, *rig.others()):
+        rig.step(BarrierResponse, node, 1, 1, 2)
+    return rig
+
+
+@pytest.mark.parametrize(("voters", "fastest"), [((1, 2, 3), {3}), ((1, 2, 3, 4, 5), {3, 5})])
+def test_later_barriers_go_to_the_majority_that_answered_first(voters, fastest):
+    rig = after_first_round(voters, *fastest)
+    assert write_with_barrier(rig, "b") == fastest
+    for node in fastest:
+        assert completed(rig) == [("a", 2)]
+        rig.step(BarrierResponse, node, 1, 2, 3)
+    assert completed(rig) == [("a", 2), ("b", 3)]
+    rig.raft.leadership.flush()
+    (request,) = sent(rig.take(), AppendRequest, 2)
+    assert ([entry.payload for entry in request.entries], request.flush) == ([b"b"], True)
+
+
+def test_barrier_turns_to_the_spared_follower_within_two_ticks():
+    rig = after_first_round((1, 2, 3), 3)
+    assert write_with_barrier(rig, "b") == {3}
+    (request,) = sent(rig.wait(10), AppendRequest, 2)
+    rig.step(BarrierResponse, 2, 1, request.barrier_round, 3)
+    assert completed(rig)[-1] == ("b", 3)
+    assert write_with_barrier(rig, "c") == {2}
+
+
+def test_majority_is_chosen_again_after_each_heartbeat():
+    rig = after_first_round((1, 2, 3), 3)
+    rig.wait(CONFIG.heartbeat_ms)
+    assert write_with_barrier(rig, "b") == {2, 3}
+
+
+def test_follower_that_answers_first_but_lacks_entries_is_not_chosen():
+    rig = Rig().elect()
+    write_with_barrier(rig, "a")
+    rig.step(BarrierResponse, 2, 1, 1, 1)
+    rig.step(BarrierResponse, 3, 1, 1, 2)
+    assert write_with_barrier(rig, "b") == {3}
+
+
+@pytest.mark.parametrize(("silent_ms", "campaigns"), [(50, False), (100, True)])
+def test_follower_with_the_longer_log_does_not_wait_for_its_own_timeout(silent_ms, campaigns):
+    rig = Rig(terms=(1, 1))
+    rig.jitter = 0.9
+    rig.step(Heartbeat, 2, 1, 1, 0)
+    rig.wait(silent_ms)
+    assert not only(rig.step(PreVoteRequest, 3, 2, 1, 1), PreVoteResponse).granted
+    assert bool(sent(rig.wait(CONFIG.heartbeat_ms), PreVoteRequest, 3)) == campaigns
+
+
 def test_deferred_flush_is_requested_by_an_empty_append():
     rig = Rig().elect()
     rig.raft.propose([b"a"], rig.now, flush=False)
