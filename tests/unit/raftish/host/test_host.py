@@ -18,7 +18,7 @@ from raftish.net.codec import decode, encode
 from raftish.net.datagram import Gate, Sender
 from tests.support.file_log import FileHardStates, FileLog, Lost, Texts
 from tests.support.sim.disk import SimDisk
-from tests.support.sim.loop import SimScheduler
+from tests.support.sim.world import SimWorld
 
 CONFIG = Config(election_timeout_ms=200, heartbeat_ms=40, retry_ms=100)
 SECRET = b"s"
@@ -49,34 +49,28 @@ class Wire:
             self._pass(peer, "received_beats", *self.gates[peer].open(datagram))
 
     def _pass(self, peer, what, *args):
-        if self.node not in self.cluster.cut and peer not in self.cluster.cut:
-            self.cluster.scheduler.call_later(2, self._arrive, peer, what, args)
-
-    def _arrive(self, peer, what, args):
-        host = self.cluster.hosts.get(peer)
-        if host is not None:
-            getattr(host, what)(*args)
+        self.cluster.carry((self.node, peer), lambda: getattr(self.cluster.hosts[peer], what)(*args))
 
 
-class Cluster:
+class Cluster(SimWorld):
     def __init__(self, nodes=3, groups=4, *, flush_delay_ms=3.0, seed=1):
+        super().__init__(seed)
+        self.jitter = random.Random(seed).random
         self.names = range(1, nodes + 1)
         self.groups = groups
-        self.rng = random.Random(seed)
-        self.scheduler = SimScheduler()
         self.disks = {n: SimDisk(self.scheduler, flush_delay_ms=flush_delay_ms) for n in self.names}
-        self.hosts, self.machines, self.wires = {}, {}, {}
-        self.cut = set()
+        self.hosts, self.machines, self.wires = self.members, {}, {}
         for node in self.names:
             self.start(node)
 
+    def link_delay_ms(self):
+        return 2
+
     def start(self, node):
-        disk, scheduler = self.disks[node], self.scheduler
+        disk, scheduler = self.disks[node], self.boot(node)
         hard_states = FileHardStates(disk, scheduler, "hard-states")
         wire = self.wires[node] = Wire(self, node)
-        host = self.hosts[node] = Host(
-            node, CONFIG, scheduler, hard_states, wire, self.rng.random, tick_ms=10
-        )
+        host = self.hosts[node] = Host(node, CONFIG, scheduler, hard_states, wire, self.jitter, tick_ms=10)
         first = Membership(frozenset(self.names))
         for number in range(self.groups):
             log = FileLog(disk, scheduler, f"log-{number}")
@@ -85,13 +79,13 @@ class Cluster:
             host.add(number, log, hard_state, log.known_members(first), machine)
 
     def power_cut(self, node):
-        self.hosts.pop(node).close()
-        self.disks[node] = self.disks[node].crash(self.rng.random(), scheduler=self.scheduler)
+        self.halt(node)
+        self.crash_disk(node, "power", self.jitter())
 
     def leader(self, number):
         for host in self.hosts.values():
             group = host.groups[number]
-            if group.failure is None and group.raft.is_leader and host.node not in self.cut:
+            if group.failure is None and group.raft.is_leader and (host.node, host.node) not in self.cut:
                 return group
         return None
 
@@ -133,7 +127,7 @@ def test_an_idle_node_ticks_once_per_heartbeat_and_still_notices_a_failure(monke
     monkeypatch.setattr(Host, "_tick_groups", lambda host, now: (ticks.append(now), tick(host, now)))
     cluster.scheduler.advance(10 * CONFIG.heartbeat_ms)
     assert len(ticks) == 10 * len(cluster.hosts)
-    cluster.cut.add(leader)
+    cluster.isolate(leader)
     cluster.scheduler.advance(CONFIG.election_timeout_ms + 12)  # one tick and the network delay
     assert all(host.awake_groups for host in cluster.hosts.values())
 
@@ -191,7 +185,7 @@ def test_barrier_succeeds_only_on_the_leader_of_the_given_term():
 def test_a_proposal_that_another_leaders_entry_replaced_is_lost():
     cluster = Cluster(groups=1).elect()
     old = cluster.leader(0)
-    cluster.cut.add(old.raft.node_id)
+    cluster.isolate(old.raft.node_id)
     outcomes, kept = [], []
     cluster.machines[old.raft.node_id, 0].propose(old, b"alone", outcomes.append)
     cluster.run_until(lambda: cluster.leader(0) is not None)
@@ -374,7 +368,7 @@ def cluster_that_fetches():
 
 def go_on_without(cluster, behind):
     """Commit five texts while `behind` is cut off, then discard them from the leader's log."""
-    cluster.cut.add(behind)
+    cluster.isolate(behind)
     cluster.run_until(lambda: cluster.leader(0) is not None)
     outcomes = []
     for number in range(5):
@@ -402,7 +396,7 @@ def test_lagging_node_installs_a_snapshot_and_catches_up():
 def test_pending_reads_fail_when_the_group_stops():
     cluster = Cluster(groups=1).elect()
     leader = cluster.leader(0)
-    cluster.cut.add(leader.raft.node_id)
+    cluster.isolate(leader.raft.node_id)
     cluster.scheduler.advance(100)
     assert leader.raft.is_leader
     outcomes = []
