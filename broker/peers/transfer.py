@@ -72,6 +72,8 @@ class ReplicaState(Struct, frozen=True, array_like=True):
     """For the metadata group, the voters of the committed and of the latest configuration."""
     leads: bool = False
     """The replica is the leader of `term`, and `last_entry` is of that term."""
+    commit: NonNegative = 0
+    """The replica's commit index."""
 
 
 class ReplicaStatesResponse(PeerMessage, frozen=True, tag=50):

@@ -12,11 +12,11 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 from typing import Final
 
 from broker.metadata.moves import removal_obstacle
-from broker.metadata.records import RangeRecord
+from broker.metadata.records import RangeRecord, directory
 from broker.peers.transfer import ReplicaState, ReplicaStatesRequest, ReplicaStatesResponse
 from broker.replicas.hosted import HostedReplica
 from broker.replicas.manager import ReplicaManager
-from broker.replicas.raft.damaged_files import delete_damaged_files
+from broker.replicas.raft.damaged_files import delete_damaged_files, directory_bytes
 from broker.replicas.raft.hard_states import HardStateTable
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from broker.replicas.raft.peer_directory import PeerDirectory
@@ -68,6 +68,9 @@ class RebuildDriver:
         self._peers = peers
         self._catch_up = catch_up
         self._without_source: set[int] = set()
+        self._without_room: set[int] = set()
+        self._copy_bytes: dict[int, int] = {}
+        """By Raft group, the disk space that `reserve_room` has granted."""
         self._silent: set[int] = set()
         self._last_repair: tuple[int, str] | None = None
         self._known_bounds: dict[int, tuple[HardState, Bounds]] = {}
@@ -234,14 +237,44 @@ class RebuildDriver:
         has_leader = not own.rebuilding and any(one.leads and one.term >= own.term for one in states.values())
         intact = [node for node, one in states.items() if one.last_entry and one.last_entry[1] >= committed]
         damaged = [node for node in intact if states[node].is_damaged]
+        # An offline replica has no commit index. A peer that lags is no source, as it may depend on a damaged one.
+        highest = max((one.commit for one in states.values()), default=0)
+        lagging = [
+            node
+            for node, one in states.items()
+            if one.last_entry and one.last_entry[1] < highest and not one.leads
+        ]
         if (
             not (has_leader or others <= states.keys())
-            or any(removal_obstacle(voters, node_id, intact, damaged) for voters in configurations)
+            or any(removal_obstacle(voters, node_id, intact, damaged + lagging) for voters in configurations)
             # Damaged replicas that still work take turns, so that their Raft group keeps a majority.
             or (not hosted.has_failed and any(node < node_id for node in damaged))
         ):
             return None
         return _bounds(states, configurations)
+
+    def reserve_room(self, hosted: HostedReplica) -> bool:
+        """Return whether the disk has room for a second copy of the replica, beside the other repairs' copies.
+
+        A rebuild that filled the disk would never end, because the damaged files are deleted only after it.
+        """
+        number, replicas = hosted.number, self._manager.hosted
+        self._copy_bytes = {
+            other: size_bytes
+            for other, size_bytes in self._copy_bytes.items()
+            if other != number and other in replicas and (other in self.groups or replicas[other].repair)
+        }
+        size_bytes = directory_bytes(self._disk, directory(number))
+        if size_bytes + sum(self._copy_bytes.values()) > self._manager.disk_guard.room()[0]:
+            if number not in self._without_room:
+                self._without_room.add(number)
+                log.error(
+                    "The repair of range %s waits for %d bytes of free disk space", hosted.name, size_bytes
+                )
+            return False
+        self._without_room.discard(number)
+        self._copy_bytes[number] = size_bytes
+        return True
 
     async def start_over(self, hosted: HostedReplica) -> bool:
         """Replace a damaged, offline replica with an empty one that is to be rebuilt, if `bounds_without` allows it.
@@ -319,6 +352,7 @@ class RebuildDriver:
             is_damaged=hosted is not None and hosted.is_faulty,
             configurations=() if hosted else tuple(tuple(sorted(one.voters)) for one in memberships),
             leads=raft.is_leader and raft.log.last_durable_entry[0] == raft.term,
+            commit=raft.commit,
         )
 
 

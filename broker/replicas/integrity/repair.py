@@ -30,6 +30,7 @@ log = logging.getLogger("sealog")
 CHECK_INTERVAL_MS: Final = 500
 POLL_MS: Final = 20
 RETRY_MS: Final = 1_000
+_SHORTAGES: Final = NO_SPACE | {errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
 
 class ReplicaRepair:
@@ -78,15 +79,15 @@ class ReplicaRepair:
                     hosted.repair.spawn(self._start_over_when_safe(hosted))
                 elif code in NO_SPACE and not self._manager.disk_guard.is_full:
                     hosted.repair = TaskScope()
-                    hosted.repair.spawn(self._reopen_until_done(hosted))
+                    hosted.repair.spawn(self._recover_from_full_disk(hosted))
 
     # After a full disk.
 
-    async def _reopen_until_done(self, hosted: HostedReplica) -> None:
+    async def _recover_from_full_disk(self, hosted: HostedReplica) -> None:
         """The files are as after a crash, so normal recovery is enough."""
         await self._take_offline(hosted)
-        while hosted.damage is None and not await self._reopen(hosted):
-            await sleep(self._scheduler, RETRY_MS)
+        if hosted.damage is None:
+            await self._reopen(hosted)
         hosted.repair = None
 
     async def _take_offline(self, hosted: HostedReplica) -> None:
@@ -94,18 +95,23 @@ class ReplicaRepair:
             await sleep(self._scheduler, POLL_MS)
         self._manager.take_offline(hosted)
 
-    async def _reopen(self, hosted: HostedReplica) -> bool:
-        try:
-            await self._manager.reopen(hosted)
-        except CorruptLog as damage:
-            hosted.mark_damaged(damage)
-        except OSError as error:
-            self._manager.disk_guard.note_error(error)
-            log.warning("Cannot reopen the replica in %s yet: %s", directory(hosted.number), error)
-        else:
-            log.warning("The replica in %s has rejoined its Raft group", directory(hosted.number))
-            return True
-        return False
+    async def _reopen(self, hosted: HostedReplica) -> None:
+        """Return when the replica has rejoined its Raft group, or has turned out to be too damaged to open."""
+        while True:
+            try:
+                await self._manager.reopen(hosted)
+            except CorruptLog as damage:
+                hosted.mark_damaged(damage)
+                return
+            except OSError as error:
+                self._manager.disk_guard.note_error(error)
+                log.warning("Cannot reopen the replica in %s yet: %s", directory(hosted.number), error)
+                if hosted.damage is not None and error.errno not in _SHORTAGES:
+                    return
+                await sleep(self._scheduler, RETRY_MS)
+            else:
+                log.warning("The replica in %s has rejoined its Raft group", directory(hosted.number))
+                return
 
     # After damage.
 
@@ -120,8 +126,13 @@ class ReplicaRepair:
             return False  # The split or merge goes on, and its children are repaired instead.
         if self._manager.disk_guard.is_full or await self._rebuilds.bounds_without(hosted) is None:
             return False
-        if self._manager.leads(hosted):
+        if not self._rebuilds.reserve_room(hosted):
+            return False
+        if self._manager.leads(hosted) and (group := hosted.raft_group) is not None:
             await completion(partial(self._transfer_leadership, hosted.number))
+            # The successor may need this replica's vote, which is sent when it is durable.
+            while group.failure is None and not group.raft.outbox.hard_state_is_durable:
+                await group.changed()
         was_serving = hosted.stage is Stage.HERE
         await self._take_offline(hosted)
         try:

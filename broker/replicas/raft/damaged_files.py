@@ -5,12 +5,23 @@ The peers' copies may turn out to be damaged too, and then these files are all t
 
 from __future__ import annotations
 
+from contextlib import closing, suppress
 from typing import Final
 
 from broker.metadata.data_directory import make_dir_durable
 from storage.io.disk import Disk
 
 DAMAGED: Final = "damaged"
+
+
+def directory_bytes(disk: Disk, directory: str) -> int:
+    """Return the size of the files in `directory`. Those that cannot be opened must not prevent their own repair."""
+    total = 0
+    with suppress(OSError):
+        for name in disk.list(directory):
+            with suppress(OSError), closing(disk.open_readonly(f"{directory}/{name}")) as file:
+                total += file.size()
+    return total
 
 
 def set_aside(disk: Disk, directory: str) -> None:

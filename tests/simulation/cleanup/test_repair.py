@@ -11,6 +11,7 @@ from broker.coordinator.trimming import Trimmer
 from broker.metadata.fatal import Fatal
 from broker.monitoring.problems import Kind
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
+from raftish.core.messages import AppendRequest
 from raftish.tasks import Task
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import (
@@ -299,6 +300,36 @@ def test_a_working_replica_stays_in_its_group_while_another_node_is_down() -> No
     world.cluster.start(down)
     world.advance(1_000)
     assert_repaired(world, [*RECORDS, (b"k", b"meanwhile")])
+
+
+def test_a_repair_waits_until_the_disk_has_room_for_a_second_copy(caplog: pytest.LogCaptureFixture) -> None:
+    world = cluster()
+    node = (world.leaders("t")[0] + 1) % 3
+    hosted = replica_of(world, node)
+    with patch.object(world.node(node).replica_manager.disk_guard, "room", lambda: (1_000, False)):
+        hosted.mark_damaged(OSError("a bit has flipped"))
+        world.advance(3_000)
+        assert hosted.damage is not None
+        assert not hosted.has_failed
+    assert caplog.text.count("bytes of free disk space") == 1
+    assert_repaired(world, RECORDS)
+
+
+def test_an_offline_replica_keeps_its_files_while_the_only_undamaged_peer_lags() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    node, behind = (leader + 1) % 3, (leader + 2) % 3
+    group = replica_of(world, node).number
+    world.cluster.lost = lambda _, number, message: (
+        number == group and message.target == behind and isinstance(message, AppendRequest)
+    )
+    world.write(0, (b"k", b"only on two nodes"))
+    replica_of(world, leader).mark_damaged(OSError("a bit has flipped"))
+    stop_flip_start(world, node, b"value-05")
+    world.advance(3_000)
+    assert replica_of(world, node).has_failed
+    world.cluster.lost = nothing_is_lost
+    assert_repaired(world, [*RECORDS, (b"k", b"only on two nodes")])
 
 
 def test_a_failed_rebuild_does_not_rejoin_without_its_damaged_last_entry() -> None:
