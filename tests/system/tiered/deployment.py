@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
 import uuid
@@ -12,6 +11,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
+from click.testing import CliRunner
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -19,7 +19,7 @@ from bench.systems.admin_clients import ClusterClient
 from bench.systems.cluster import Cluster, SealogCluster
 from bench.systems.minio import MinioProcess
 from bench.systems.sealog import SealogProcess
-from bench.systems.server_process import CHECKOUT
+from broker.cli.main import main
 from storage.tiered.manifest import Manifest
 from storage.tiered.reader import list_topics
 from storage.tiered.urls import open_store
@@ -214,11 +214,9 @@ class Deployment:
         return [sys.executable, "-m", "broker", *args, "--bootstrap-server", self.address]
 
     def sealog(self, *args: str) -> str:
-        """Run a `sealog` command that must succeed, and return its output."""
-        result = subprocess.run(
-            self.command(*args), cwd=CHECKOUT, capture_output=True, text=True, timeout=TIMEOUT_S
-        )
-        assert result.returncode == 0, result.stdout + result.stderr
+        """Run a `sealog` command in this process. It must succeed. Returns its output."""
+        result = CliRunner().invoke(main, [*args, "--bootstrap-server", self.address], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
         return result.stdout
 
     def restore(self, *args: str) -> dict[str, Any]:

@@ -17,12 +17,15 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
 
 from bench.systems.minio import MinioProcess
-from storage.tiered.backups import list_backups
+from storage.tiered.backups import list_backups, load
+from storage.tiered.replay import ranges_of
+from storage.tiered.store import ObjectStore
 from tests.support.campaigns import campaign_seed, campaign_size
 from tests.support.jvm.streams_app import CountWords
 from tests.system.tiered import copy_stage
@@ -30,7 +33,13 @@ from tests.system.tiered.deployment import PARTITIONS, TIMEOUT_S, Deployment, wa
 
 TOPICS = ("input", "middle", "output", "counts")
 WORDS = [b"word %d" % number for number in range(9)]
-SETTINGS = {"backup.interval_ms": 500, "backup.keep": 2, "segment_ms": 2_000, "compaction_interval_ms": 1_000}
+SETTINGS = {
+    "backup.interval_ms": 1_000,
+    "backup.keep": 2,
+    "remote_storage.interval_ms": 500,
+    "segment_ms": 2_000,
+    "compaction_interval_ms": 1_000,
+}
 
 
 @contextmanager
@@ -90,22 +99,26 @@ def run_until_destroyed(old: Deployment, state: Path, rng: random.Random) -> dic
         if error is None:
             acknowledged_ms[message.key()] = time.time() * 1000
 
-    def write_until(what: str, condition: Callable[[], object]) -> None:
+    def write_until(what: str, condition: Callable[[], object], records_per_step: int = 5) -> None:
         def step() -> object:
             check_alive()
-            for _ in range(5):
+            for _ in range(records_per_step):
                 producer.produce("input", rng.choice(WORDS), b"%d" % next(keys), on_delivery=delivered)
             producer.poll(0)
-            reader.poll()
             return condition()
 
         wait_until(what, step)
 
-    with applications(old, state) as check_alive, closing(Reader(old)) as reader:
-        write_until(
-            "all applications have output", lambda: reader.records["output"] and reader.records["counts"]
-        )
-        after_ms = time.time() * 1000 + rng.uniform(0, 4_000)
+    with applications(old, state) as check_alive:
+        write_until("there is input", lambda: acknowledged_ms)
+        with closing(Reader(old)) as reader:
+            write_until(
+                "all applications have output",
+                lambda: reader.poll() or (reader.records["output"] and reader.records["counts"]),
+                records_per_step=0,
+            )
+        after_ms = time.time() * 1000 + rng.uniform(1_000, 5_000)
+        write_until("the applications have worked for a while", lambda: time.time() * 1000 > after_ms)
         write_until(
             "a later backup exists", lambda: any(one.started_ms > after_ms for one in list_backups(old.store))
         )
@@ -121,19 +134,30 @@ def has_no_lag(deployment: Deployment) -> bool:
     return [group["lag"] for group in json.loads(deployment.sealog("group", "list", "--json"))] == [0, 0, 0]
 
 
+def excluded_stretches(store: ObjectStore, backup: dict[str, Any]) -> int:
+    """Count the stretches of records that a backup leaves out because their transactions were not committed."""
+    topics = load(store, backup["cluster_id"], backup["id"]).topics
+    ranges = (one for topic in topics for one in ranges_of(store, topic))
+    return sum(len(partition.excluded) for one in ranges for partition in one.partitions)
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("run", range(campaign_size("SEALOG_DISASTER_RUNS", 1, soak=1)))
 def test_applications_are_exactly_once_across_the_loss_of_their_cluster(
     run: int, minio: MinioProcess, tmp_path: Path
 ) -> None:
-    rng = random.Random(campaign_seed("SEALOG_DISASTER_SEED") + run)
+    seed = campaign_seed("SEALOG_DISASTER_SEED") + run
+    print(f"SEALOG_DISASTER_SEED={seed}")
+    rng = random.Random(seed)
     with Deployment(tmp_path / "old", 3, minio, settings=SETTINGS) as old:
         for topic in TOPICS:
             old.create(topic, remote_storage_enable=str(topic == "input").lower(), local_retention_bytes="0")
         acknowledged_ms = run_until_destroyed(old, tmp_path / "old" / "state", rng)
     shutil.rmtree(tmp_path / "old")
 
-    with Deployment(tmp_path / "new", 3, minio, old.url, settings=SETTINGS) as new:
+    with Deployment(
+        tmp_path / "new", 3, minio, old.url, settings=SETTINGS | {"backup.interval_ms": 0}
+    ) as new:
         backup = json.loads(new.sealog("restore", "--yes", "--json"))["backup"]
         # Each count has to continue from the restored state.
         producer = Producer({"bootstrap.servers": new.address, "enable.idempotence": True})
@@ -162,6 +186,9 @@ def test_applications_are_exactly_once_across_the_loss_of_their_cluster(
             records = reader.records
 
     promised = {key for key, time_ms in acknowledged_ms.items() if time_ms < backup["started_ms"]}
+    print(
+        f"restored: {len(promised)} promised records, {excluded_stretches(old.store, backup)} excluded stretches"
+    )
     assert promised
     assert promised <= {key for key, _ in records["input"]}
     assert len(set(records["input"])) == len(records["input"])
