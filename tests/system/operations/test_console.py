@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import re
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -28,6 +30,7 @@ def registry_url() -> Iterator[str]:
 def site(tmp_path_factory: pytest.TempPathFactory, registry_url: str) -> Iterator[Site]:
     config = f"""
         transaction_stuck_ms = 1
+        remote_storage.url = "{tmp_path_factory.mktemp("store")}"
         schema_registry.url = "{registry_url}"
         security = {{authorization = true, super_users = ["User:ANONYMOUS"]}}
     """
@@ -305,3 +308,13 @@ def test_keyboard_themes_and_empty_and_error_states(tmp_path: Path, page: Page) 
         expect(page.locator("main")).to_contain_text("1 of 1")
         broker.sigterm()
         expect(page.get_by_role("alert")).to_contain_text("The broker does not answer")
+
+
+def test_the_age_of_the_last_backup_is_in_the_overview_and_the_metrics(site: Site, page: Page) -> None:
+    page.goto(f"{site.url}/#/")
+    expect(page.locator("main")).to_contain_text(re.compile(r"Last backup\s*None"))
+    assert site.metric("sealog_backup_age_seconds") == math.inf
+    began = time.time()
+    assert site.cli("backup", "create").exit_code == 0
+    expect(page.locator("main")).to_contain_text(re.compile(r"Last backup\s*\d.{0,12} ago"))
+    assert 0 < site.metric("sealog_backup_age_seconds") <= time.time() - began
