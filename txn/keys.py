@@ -31,6 +31,8 @@ TIERED = "/tiered/"
 GROUPS = "/group/"
 PENDING_OFFSETS = "/pending-offset/"
 VOTES = "/vote/"
+VETOES = "/veto/"
+SHARE_PARTITIONS = "/share/"
 LAST_OUTCOMES = "/last-outcomes"
 LAST = "\U0010ffff"
 """Appended to a prefix, this gives an upper bound for the keys under that prefix."""
@@ -95,7 +97,7 @@ def parse_cluster_node(path: str) -> int:
 
 
 def parse_txn(path: str) -> TxnKey:
-    """Return the transaction that a `/pending-offset/` or `/vote/` key belongs to."""
+    """Return the transaction that a `/pending-offset/`, `/vote/` or `/veto/` key belongs to."""
     _, _, producer_id, epoch, txn_seq = path.split("/")[:5]
     return int(producer_id), int(epoch), int(txn_seq)
 
@@ -178,6 +180,20 @@ def parse_pending_offset(path: str) -> tuple[TxnKey, str, UUID, int]:
 def vote(key: TxnKey) -> str:
     """Return the key of the vote of a consumer group's shard on a transaction."""
     return VOTES + _TXN % key
+
+
+def veto(key: TxnKey) -> str:
+    """Return the key that makes a share group's shard vote no on a transaction."""
+    return VETOES + _TXN % key
+
+
+def share_partition(group_id: str, topic_id: UUID, partition: int) -> str:
+    return f"{SHARE_PARTITIONS}{quote(group_id, safe='')}/{topic_id.hex}/{partition:010d}"
+
+
+def parse_share_partition(path: str) -> tuple[str, tuple[UUID, int]]:
+    """Return (group id, (topic id, partition))."""
+    return unquote(path.split("/")[2]), parse_partition(path)
 
 
 MEMBER = "member"

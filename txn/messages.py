@@ -26,6 +26,9 @@ RETRY_MS: Final = 100
 MAX_DEFERRED_PERIODS: Final = 4
 """An Outcomes entry waits at most so many periods for a commit whose flush it can share."""
 
+VETO: Final = 1 << 62
+"""In the place of a vote's loss term: a no that also binds a durable transaction (Q1). It is above every term."""
+
 Span = tuple[int, int]
 """(first partition, last partition)"""
 

@@ -73,6 +73,13 @@ class ApiKey(IntEnum):
     CONSUMER_GROUP_DESCRIBE = 69
     LIST_CONFIG_RESOURCES = 74
     DESCRIBE_TOPIC_PARTITIONS = 75
+    SHARE_GROUP_HEARTBEAT = 76
+    SHARE_GROUP_DESCRIBE = 77
+    SHARE_FETCH = 78
+    SHARE_ACKNOWLEDGE = 79
+    DESCRIBE_SHARE_GROUP_OFFSETS = 90
+    ALTER_SHARE_GROUP_OFFSETS = 91
+    DELETE_SHARE_GROUP_OFFSETS = 92
     SEALOG_MULTI_PRODUCER = 20_000
     """Not Kafka's: `wire.admin.multi_producer`. Its own number, far from Kafka's, which count up from 0."""
     SEALOG_LAYOUT = 20_001
@@ -197,6 +204,13 @@ _SPECS: Final = (
     _spec(ApiKey.CONSUMER_GROUP_DESCRIBE, "ConsumerGroupDescribe", 0, 1, 0),
     _spec(ApiKey.LIST_CONFIG_RESOURCES, "ListConfigResources", 0, 1, 0),
     _spec(ApiKey.DESCRIBE_TOPIC_PARTITIONS, "DescribeTopicPartitions", 0, 0, 0),
+    _spec(ApiKey.SHARE_GROUP_HEARTBEAT, "ShareGroupHeartbeat", 1, 1, 0),
+    _spec(ApiKey.SHARE_GROUP_DESCRIBE, "ShareGroupDescribe", 1, 1, 0),
+    _spec(ApiKey.SHARE_FETCH, "ShareFetch", 1, 2, 0),
+    _spec(ApiKey.SHARE_ACKNOWLEDGE, "ShareAcknowledge", 1, 2, 0),
+    _spec(ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS, "DescribeShareGroupOffsets", 0, 1, 0),
+    _spec(ApiKey.ALTER_SHARE_GROUP_OFFSETS, "AlterShareGroupOffsets", 0, 0, 0),
+    _spec(ApiKey.DELETE_SHARE_GROUP_OFFSETS, "DeleteShareGroupOffsets", 0, 0, 0),
     _spec(ApiKey.SEALOG_MULTI_PRODUCER, "SealogMultiProducer", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_LAYOUT, "SealogLayout", 0, 0, _NEVER),
     _spec(ApiKey.SEALOG_CLUSTER, "SealogCluster", 0, 0, _NEVER),

@@ -681,3 +681,114 @@ class DescribeTopicPartitionsTopicRequest:
 class DescribeTopicPartitionsCursor:
     topic_name: str
     partition_index: int
+
+
+class ShareGroupHeartbeatRequest:
+    group_id: str
+    member_id: str
+    member_epoch: int
+    rack_id: str | None
+    subscribed_topic_names: tuple[str, ...] | None
+
+
+class ShareGroupDescribeRequest:
+    group_ids: tuple[str, ...]
+    include_authorized_operations: bool
+
+
+class ShareFetchRequest:
+    group_id: str | None
+    member_id: str | None
+    share_session_epoch: int
+    max_wait: timedelta
+    min_bytes: int
+    max_bytes: int
+    max_records: int
+    batch_size: int
+    topics: tuple[ShareFetchFetchTopic, ...]
+    forgotten_topics_data: tuple[ShareFetchForgottenTopic, ...]
+    share_acquire_mode: int  # v2 to v2
+    is_renew_ack: bool  # v2 to v2
+
+
+class ShareFetchFetchTopic:
+    topic_id: UUID | None
+    partitions: tuple[ShareFetchFetchPartition, ...]
+
+
+class ShareFetchFetchPartition:
+    partition_index: int
+    acknowledgement_batches: tuple[ShareFetchAcknowledgementBatch, ...]
+
+
+class ShareFetchAcknowledgementBatch:
+    first_offset: int
+    last_offset: int
+    acknowledge_types: tuple[int, ...]
+
+
+class ShareFetchForgottenTopic:
+    topic_id: UUID | None
+    partitions: tuple[int, ...]
+
+
+class ShareAcknowledgeRequest:
+    group_id: str | None
+    member_id: str | None
+    share_session_epoch: int
+    topics: tuple[ShareAcknowledgeAcknowledgeTopic, ...]
+    is_renew_ack: bool  # v2 to v2
+
+
+class ShareAcknowledgeAcknowledgeTopic:
+    topic_id: UUID | None
+    partitions: tuple[ShareAcknowledgeAcknowledgePartition, ...]
+
+
+class ShareAcknowledgeAcknowledgePartition:
+    partition_index: int
+    acknowledgement_batches: tuple[ShareAcknowledgeAcknowledgementBatch, ...]
+
+
+class ShareAcknowledgeAcknowledgementBatch:
+    first_offset: int
+    last_offset: int
+    acknowledge_types: tuple[int, ...]
+
+
+class DescribeShareGroupOffsetsRequest:
+    groups: tuple[DescribeShareGroupOffsetsRequestGroup, ...]
+
+
+class DescribeShareGroupOffsetsRequestGroup:
+    group_id: str
+    topics: tuple[DescribeShareGroupOffsetsRequestTopic, ...] | None
+
+
+class DescribeShareGroupOffsetsRequestTopic:
+    topic_name: str
+    partitions: tuple[int, ...]
+
+
+class AlterShareGroupOffsetsRequest:
+    group_id: str
+    topics: tuple[AlterShareGroupOffsetsRequestTopic, ...]
+
+
+class AlterShareGroupOffsetsRequestTopic:
+    topic_name: str
+    partitions: tuple[AlterShareGroupOffsetsRequestPartition, ...]
+
+
+class AlterShareGroupOffsetsRequestPartition:
+    partition_index: int
+    start_offset: int
+
+
+class DeleteShareGroupOffsetsRequest:
+    group_id: str
+    topics: tuple[DeleteShareGroupOffsetsRequestTopic, ...]
+
+
+class DeleteShareGroupOffsetsRequestTopic:
+    topic_name: str

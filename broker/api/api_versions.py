@@ -13,6 +13,8 @@ from wire.request_types import ApiVersionsRequest
 FEATURES = {
     # The new consumer group protocol (KIP-848).
     "group.version": 1,
+    # Share groups (KIP-932) with dead-letter topics (KIP-1191).
+    "share.version": 2,
     # Transactions v2 (KIP-890): clients that know it skip AddPartitionsToTxn and take new epochs from EndTxn.
     "transaction.version": 2,
 }

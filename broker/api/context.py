@@ -15,6 +15,7 @@ from broker.health.monitor import Monitor
 from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.read_ahead import Budget
 from broker.net.tenants import Tenants
+from broker.queues.dispatcher import Dispatcher
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.participants import RangeParticipants
@@ -38,6 +39,7 @@ class NodeContext(Protocol):
     read_barrier: ReadBarrier
     read_ahead_budget: Budget
     fetch_sessions: FetchSessionCache
+    dispatcher: Dispatcher
     tiering: Tiering
     access: AccessControl
     tenants: Tenants

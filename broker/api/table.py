@@ -51,6 +51,9 @@ from broker.api.groups import (
 )
 from broker.api.security import acls, credentials, quotas, sasl, tenants
 from broker.api.shard_calls import ShardKey, refuse_with
+from broker.api.share import membership as share_membership
+from broker.api.share import offsets as share_offsets
+from broker.api.share import records as share_records
 from broker.api.transactions import (
     add_offsets_to_txn,
     add_partitions_to_txn,
@@ -137,6 +140,11 @@ GROUP_ID: Final = attrgetter("group_id")
 OF_GROUP: Final = ShardKey(GROUP_ID, refuse_with())
 OF_PRODUCER: Final = ShardKey(attrgetter("transactional_id"), refuse_with(producer_id=-1, producer_epoch=-1))
 
+DESCRIBES_MEMBERS: Final = requires(
+    need_on_each(DESCRIBE, GROUP, named_items("group_ids", "groups", "group_id")),
+    coordinator_checks.assigned_topics,
+    coordinator_checks.group_operations,
+)
 
 API_TABLE: Final[Mapping[int, Api]] = {
     ApiKey.PRODUCE: Api(
@@ -319,19 +327,49 @@ API_TABLE: Final[Mapping[int, Api]] = {
         runs_on=OF_GROUP,
     ),
     ApiKey.CONSUMER_GROUP_DESCRIBE: Api(
-        consumer_group_describe.handle,
-        requires(
-            need_on_each(DESCRIBE, GROUP, named_items("group_ids", "groups", "group_id")),
-            coordinator_checks.assigned_topics,
-            coordinator_checks.group_operations,
-        ),
-        runs_on=RunsOn.ANY_NODE,
+        consumer_group_describe.handle, DESCRIBES_MEMBERS, runs_on=RunsOn.ANY_NODE
     ),
     ApiKey.LIST_CONFIG_RESOURCES: Api(
         list_config_resources.handle, requires(need_on_cluster(Operation.DESCRIBE_CONFIGS, error()))
     ),
     ApiKey.DESCRIBE_TOPIC_PARTITIONS: Api(
         describe_topic_partitions.handle, requires(topic_checks.describe_topic_partitions)
+    ),
+    ApiKey.SHARE_GROUP_HEARTBEAT: Api(
+        share_membership.heartbeat,
+        requires(in_group(READ), coordinator_checks.subscription),
+        runs_on=OF_GROUP,
+    ),
+    ApiKey.SHARE_GROUP_DESCRIBE: Api(share_membership.describe, DESCRIBES_MEMBERS, runs_on=RunsOn.ANY_NODE),
+    ApiKey.SHARE_FETCH: Api(
+        share_records.fetch, requires(in_group(READ), CHECKED_BY_FETCH), runs_on=RunsOn.ANY_NODE
+    ),
+    ApiKey.SHARE_ACKNOWLEDGE: Api(
+        share_records.acknowledge, requires(in_group(READ), CHECKED_BY_FETCH), runs_on=RunsOn.ANY_NODE
+    ),
+    ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS: Api(
+        share_offsets.describe,
+        requires(
+            need_on_each(DESCRIBE, GROUP, named_items("groups", "groups", "group_id", "group_id")),
+            list_describable(TOPIC),
+        ),
+        runs_on=RunsOn.ANY_NODE,
+    ),
+    ApiKey.ALTER_SHARE_GROUP_OFFSETS: Api(
+        share_offsets.alter,
+        audited(
+            in_group(READ),
+            need_on_each(READ, TOPIC, topic_items(BY_INDEX, ("responses", *BY_INDEX[1:]), name="topic_name")),
+        ),
+        runs_on=OF_GROUP,
+    ),
+    ApiKey.DELETE_SHARE_GROUP_OFFSETS: Api(
+        share_offsets.delete,
+        audited(
+            in_group(DELETE),
+            need_on_each(READ, TOPIC, named_items("topics", "responses", "topic_name", "topic_name")),
+        ),
+        runs_on=OF_GROUP,
     ),
     ApiKey.SEALOG_MULTI_PRODUCER: Api(
         multi_producer.handle, MULTI_PRODUCER_API, runs_on=ShardKey(attrgetter("sink"), multi_producer.refuse)

@@ -10,6 +10,7 @@ from uuid import UUID
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Steps, Wait
 from broker.net.pacing import Step
+from raftish.tasks import Future
 from storage.io.clock import Scheduler
 from txn.core.journal import STALL_RETRY_MS
 
@@ -51,6 +52,12 @@ def result_of(start: Callable[[Callable[[T], None]], None]) -> Steps[T]:
     if not results:
         yield waiting.append
     return results.pop()
+
+
+def outcome_of(future: Future[T]) -> Steps[T]:
+    """Return the result of a future or a task, or raise its exception."""
+    yield from result_of(future.add_done_callback)
+    return future.result()
 
 
 def wait_if(start: Callable[[Step], bool]) -> Steps[bool]:

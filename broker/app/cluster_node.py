@@ -140,6 +140,7 @@ class ClusterNode:
         self.shards: ShardManager = self._coordinators.shards
         self.transactions = self._coordinators.transactions
         self.producer_ids = self._coordinators.producer_ids
+        self.dispatcher = self._coordinators.dispatcher
         self.node: RequestRouter = RequestRouter(env, self)
         self._backup_agent = BackupAgent(scheduler, self, env.new_uuid)
         self._controller_role = ControllerRole(env, self, self.node)

@@ -6,12 +6,14 @@ from typing import Protocol
 
 from broker.app.cluster_membership import ClusterMembership
 from broker.app.environment import Environment
+from broker.app.queue_services import serve_queues
 from broker.app.transaction_services import TransactionServices
 from broker.config.broker_settings import BrokerSettings
 from broker.coordinator.expiry import Expiry
 from broker.coordinator.manager import ShardManager
 from broker.coordinator.producer_ids import ProducerIds
 from broker.coordinator.services import NodeServices
+from broker.queues.logs import LogClient, LogServer
 from broker.replicas.changes import NodeChanges
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
@@ -19,8 +21,9 @@ from broker.replicas.raft.metadata_group import MetadataGroup
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from broker.security.access import AccessControl
+from broker.tiering.service import Tiering
 from raftish.net.rpc import RpcEndpoint
-from raftish.tasks import next_iteration
+from raftish.tasks import TaskScope, next_iteration
 from txn.core.stats import TransactionStats
 
 
@@ -37,6 +40,8 @@ class CoordinatingNode(Protocol):
     topics: RangeTopics
     replica_manager: ReplicaManager
     view: RangesView
+    tiering: Tiering
+    tasks: TaskScope
 
     @property
     def has_caught_up(self) -> bool: ...
@@ -72,7 +77,18 @@ class Coordinators:
             shard_of=self.shards.number_of,
             shard_leader=node.view.shard_leader,
             routes=self.transactions.exchange,
+            queue_logs=LogClient(node.rpc, node.topics, node.view),
         )
+        logs = LogServer(
+            scheduler,
+            node.topics,
+            node.view,
+            node.tiering.reads,
+            self.transactions.participants,
+            self.shards.number_of,
+            env.offload,
+        )
+        self.dispatcher = serve_queues(self.services, self.shards, logs, node.tasks)
 
     def _lacks_deletion(self) -> bool:
         return self._node.membership.directory.deletion_lsn > self._node.topics.topics_lsn

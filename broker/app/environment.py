@@ -8,6 +8,7 @@ from uuid import UUID
 
 from broker.api.forwarding import Relay
 from broker.config.broker_config import BrokerConfig
+from broker.net.pacing import Offload
 from broker.replicas.raft.peer_directory import Address, Links
 from broker.tiering.interfaces import Workers
 from raftish.core.config import Config
@@ -39,6 +40,8 @@ class Environment:
     raft_config: Config
     remote_workers: Workers | None = None
     """Runs the jobs of tiered storage. None if no object store is configured."""
+    offload: Offload | None = None
+    """The worker threads. Without them, long computations run on the event loop."""
 
     @property
     def may_rebuild(self) -> bool:

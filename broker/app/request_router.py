@@ -38,6 +38,7 @@ from broker.net.fetch_session_cache import FetchSessionCache
 from broker.net.gate import Handler
 from broker.net.read_ahead import Budget
 from broker.net.tenants import Tenants
+from broker.queues.dispatcher import Dispatcher
 from broker.replicas.retention.log_starts import LogStarts
 from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
@@ -52,7 +53,14 @@ BeginConfirmation = Callable[[], Callable[[Callable[[Exception | None], None]], 
 """`MetadataGroup.begin_confirmation`."""
 
 OF_DATA: Final = frozenset(
-    {ApiKey.PRODUCE, ApiKey.FETCH, ApiKey.LIST_OFFSETS, ApiKey.OFFSET_FOR_LEADER_EPOCH, ApiKey.DELETE_RECORDS}
+    {
+        ApiKey.PRODUCE,
+        ApiKey.FETCH,
+        ApiKey.LIST_OFFSETS,
+        ApiKey.OFFSET_FOR_LEADER_EPOCH,
+        ApiKey.DELETE_RECORDS,
+        ApiKey.SHARE_FETCH,
+    }
 )
 
 
@@ -69,6 +77,7 @@ class ServingNode(Protocol):
     shards: ShardManager
     transactions: TransactionServices
     producer_ids: ProducerIds
+    dispatcher: Dispatcher
 
     def cluster_id(self) -> str: ...
 
@@ -82,6 +91,7 @@ class RequestRouter:
         self._producer_ids = node.producer_ids
         self.monitor = node.monitor
         self.fetch_sessions = FetchSessionCache(scheduler, node.access.ledger, env.new_uuid)
+        self.dispatcher = node.dispatcher
         self.tiering = node.tiering
         self.access = node.access
         self.tenants = Tenants(scheduler, node.access)

@@ -33,6 +33,7 @@ from broker.http.context import HttpContext
 from broker.http.listener import AdminListener, bind
 from broker.metadata.data_directory import claim
 from broker.net.server import Server
+from broker.net.workers import Workers
 from raftish.core.config import Config
 from storage.io.clock import Periodic
 from storage.io.real_disk import RealDisk
@@ -112,11 +113,12 @@ class _Process:
                 "and set remote_storage.url"
             )
         remote_workers = RemoteWorkers(config, disk) if has_store else None
-        node = self._load(disk, compaction, remote_workers)
+        workers = Workers()
+        node = self._load(disk, compaction, remote_workers, workers)
         cache = node.replica_manager.cache
         # Sealed segments must not take the descriptors that new files and imports need.
         cache.max_files = min(cache.max_files, max(4, raise_open_file_limit() // SEALED_SHARE))
-        server = Server(node.node)
+        server = Server(node.node, workers)
         security = NodeSecurity(config, node.access, self._scheduler)
         listening = await self._start(node, server, security)
         log.info("sealog listens on %s, data in %s", listening, data)
@@ -155,7 +157,11 @@ class _Process:
             raise self._failure
 
     def _load(
-        self, disk: RealDisk, compaction: CompactionProcess, remote_workers: RemoteWorkers | None
+        self,
+        disk: RealDisk,
+        compaction: CompactionProcess,
+        remote_workers: RemoteWorkers | None,
+        workers: Workers,
     ) -> ClusterNode:
         config, network = self._config, self._network
         claim(disk, config.node_id)
@@ -177,6 +183,7 @@ class _Process:
                 retry_ms=config.election_timeout_ms / 2,
             ),
             remote_workers=remote_workers,
+            offload=workers.offload,
         )
         return ClusterNode(env)
 

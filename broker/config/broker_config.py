@@ -96,10 +96,11 @@ class Limits(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_only=Tr
     """Consumer groups that one node coordinates, including those that only have offsets. Exceeding it gives
     GROUP_MAX_SIZE_REACHED, or INVALID_COMMIT_OFFSET_SIZE for a commit."""
     group_memory_bytes: Positive = 256 * MIB
-    """The members, subscriptions and assignments that one node coordinates. Exceeding it gives
-    GROUP_MAX_SIZE_REACHED."""
+    """The members, subscriptions and assignments that one node coordinates, and its share sessions. Exceeding it
+    gives GROUP_MAX_SIZE_REACHED or SHARE_SESSION_LIMIT_REACHED."""
     offset_bytes: Positive = 1024 * MIB
-    """The committed offsets on one node, at about 500 bytes each. Exceeding it gives INVALID_COMMIT_OFFSET_SIZE."""
+    """The committed offsets on one node, at about 500 bytes each, and its share-partitions, at 2 KB or more.
+    Exceeding it gives INVALID_COMMIT_OFFSET_SIZE, or POLICY_VIOLATION for a new share-partition."""
     topic_patterns: Positive = 2_000
     """The patterns that KIP-848 consumers subscribe to on one node. A principal's equal patterns in one coordinator
     shard count once. Exceeding it gives GROUP_MAX_SIZE_REACHED."""
@@ -272,6 +273,20 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
         "bidirectional"
     )
     """The directions in which a non-empty group may be converted between the classic and KIP-848 protocols."""
+    group_share_session_timeout_ms: Positive = 45_000
+    """How long a member of a share group may miss heartbeats before it is removed."""
+    group_share_heartbeat_interval_ms: Positive = 5_000
+    """The maximum heartbeat interval in share groups."""
+    group_share_assignment_interval_ms: NotNegative = 1_000
+    """The maximum delay between two assignments of a share group."""
+    group_share_record_lock_duration_ms: Annotated[int, Meta(ge=1_000, le=3_600_000)] = 30_000
+    """How long a share consumer may hold a record before it is delivered again."""
+    group_share_delivery_count_limit: Annotated[int, Meta(ge=2, le=32_767)] = 5
+    """How often a share group delivers a record before it gives up on it."""
+    group_share_partition_max_record_locks: Annotated[int, Meta(ge=100, le=10_000)] = 2_000
+    """How many records of one partition a share group may have delivered and not finished."""
+    errors_deadletterqueue_topic_name_prefix: str = "dlq."
+    """The name of a share group's dead-letter topic must begin with this."""
     offsets_retention_minutes: Positive = 10_080
     """How long a group's offsets outlive its last member."""
     offsets_retention_check_interval_ms: Positive = 600_000
@@ -353,10 +368,11 @@ def validated(settings: Settings[BrokerConfig]) -> BrokerConfig:
             ]
             raise ConfigError(f"{error} ({', '.join(given)})" if given else str(error)) from error
 
-    timing = "group_consumer_heartbeat_interval_ms", "group_consumer_session_timeout_ms"
-    with checking(*timing):
-        if config.group_consumer_heartbeat_interval_ms >= config.group_consumer_session_timeout_ms:
-            raise ValueError(" must be below ".join(timing))
+    for kind in ("consumer", "share"):
+        timing = f"group_{kind}_heartbeat_interval_ms", f"group_{kind}_session_timeout_ms"
+        with checking(*timing):
+            if getattr(config, timing[0]) >= getattr(config, timing[1]):
+                raise ValueError(" must be below ".join(timing))
     bounds = "group_min_session_timeout_ms", "group_max_session_timeout_ms"
     with checking(*bounds):
         if config.group_min_session_timeout_ms > config.group_max_session_timeout_ms:

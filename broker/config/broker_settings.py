@@ -16,6 +16,7 @@ import msgspec
 
 from broker.config import value_types
 from broker.config.broker_config import BrokerConfig
+from broker.config.group_settings import ShareSettings
 from broker.config.value_types import ConfigType, ValueType, format_value
 from wire.errors import ErrorCode, KafkaError
 
@@ -181,6 +182,10 @@ class BrokerSettings:
         self.current = static
         self.groups: dict[str, Mapping[str, str]] = {}
         """The durable settings of each consumer group that has its own; see `broker.config.group_settings`."""
+
+    def share(self, group_id: str) -> ShareSettings:
+        """Return the settings in force for a share group's records."""
+        return ShareSettings.of(self.groups.get(group_id, {}), self.current)
 
     def check(self, level: Level, values: Mapping[str, str | None]) -> dict[str, str]:
         """Validate the complete new settings of one level, and return them in normalized form.

@@ -127,6 +127,9 @@ COMPRESSION_ZSTD_LEVEL: Final = _define(
     "compression.zstd.level", values.int32(-131_072, 22), 3,
     "The level that the broker uses when it recompresses a batch with zstd.",
     "compression.zstd.level")
+DEAD_LETTERS_ENABLE: Final = _define(
+    "errors.deadletterqueue.group.enable", values.boolean(), False,
+    "Let share groups write their dead letters to this topic (KIP-1191).")
 DELETE_RETENTION_MS: Final = _define(
     "delete.retention.ms", values.int64(0), None,
     "How long compaction keeps a tombstone, in milliseconds.",
@@ -209,7 +212,6 @@ _FLUSH = "Data is flushed before an `acks=all` write or a commit is acknowledged
 _THROTTLE = "Replication is not throttled."
 _COPY_LAG = "A sealed segment is uploaded as soon as its transactions are resolved."
 
-_store_only("errors.deadletterqueue.group.enable", values.boolean(), False, "There are no share groups.")
 _store_only("file.delete.delay.ms", values.int64(0), 0, "Files are deleted at once.", "log.segment.delete.delay.ms")
 _store_only("flush.messages", values.int64(1), LONG_MAX, _FLUSH, "log.flush.interval.messages")
 _store_only("flush.ms", values.int64(0), LONG_MAX, _FLUSH)

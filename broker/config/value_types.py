@@ -66,7 +66,7 @@ class ValueType(Generic[T_co]):
         Raises:
             ValueError: The text is malformed or the value is out of range.
         """
-        value = self.convert(text.strip(_JAVA_WHITESPACE))
+        value = self.convert(trim(text))
         if value is None:
             raise ValueError(f"expected {self.valid}")
         return value
@@ -93,11 +93,15 @@ def format_value(value: object) -> str:
     return "" if value is None else str(value)
 
 
+def trim(text: str) -> str:
+    return text.strip(_JAVA_WHITESPACE)
+
+
 def split_list(text: str) -> tuple[str, ...]:
     """Split a comma-separated value. Items are trimmed."""
-    if not text.strip(_JAVA_WHITESPACE):
+    if not trim(text):
         return ()
-    return tuple(item.strip(_JAVA_WHITESPACE) for item in text.split(","))
+    return tuple(trim(item) for item in text.split(","))
 
 
 def boolean() -> ValueType[bool]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from broker.config import group_settings
 from broker.config.broker_config import BrokerConfig
 from broker.config.broker_settings import BrokerSettings
+from broker.config.group_settings import ASSIGNMENT_INTERVAL, HEARTBEAT_INTERVAL, SESSION_TIMEOUT, value_of
 from broker.groups import ConsumerConfig, GroupConfig, MigrationPolicy
+from broker.groups.messages import CONSUMER_TYPE
 from txn.core.node import TxnConfig
 
 
@@ -39,14 +40,17 @@ def consumer_config(config: BrokerConfig) -> ConsumerConfig:
     )
 
 
-def with_group_settings(settings: BrokerSettings, group_id: str, defaults: ConsumerConfig) -> ConsumerConfig:
-    """Apply a consumer group's own settings, if it has any."""
-    own = settings.groups.get(group_id)
-    if own is None:
+def with_group_settings(
+    settings: BrokerSettings, kind: str, group_id: str, defaults: ConsumerConfig
+) -> ConsumerConfig:
+    """Return the timing of a consumer group or a share group, as `kind` says. `defaults` is that of consumer groups."""
+    own = settings.groups.get(group_id, {})
+    if not own and kind == CONSUMER_TYPE:
         return defaults
-    session_ms = int(own.get(group_settings.SESSION_TIMEOUT, defaults.session_timeout_ms))
-    heartbeat_ms = int(own.get(group_settings.HEARTBEAT_INTERVAL, defaults.heartbeat_interval_ms))
-    assignment_ms = int(own.get(group_settings.ASSIGNMENT_INTERVAL, defaults.assignment_interval_ms))
+    session_ms, heartbeat_ms, assignment_ms = (
+        value_of(f"{kind}.{name}", own, settings.current)
+        for name in (SESSION_TIMEOUT, HEARTBEAT_INTERVAL, ASSIGNMENT_INTERVAL)
+    )
     if heartbeat_ms >= session_ms:
         # The broker's defaults have changed since the group's settings were validated.
         heartbeat_ms = max(1, session_ms // 3)

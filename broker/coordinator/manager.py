@@ -137,9 +137,12 @@ class ShardManager:
             shard.reconfigure()
 
     def forget_topic(self, name: str) -> None:
-        """Remove the partitions of a deleted topic from all transactions."""
+        """Remove the partitions of a deleted topic from all transactions and share groups."""
         for coordinator in self.coordinators():
             coordinator.forget_topic(name)
+        for shard in self:
+            if shard.queues.groups:
+                shard.scheduler.call_soon(shard.queues.forget_deleted_topics)
 
     # Events from the replicas. They ignore ranges that hold no shards.
 
@@ -190,6 +193,7 @@ class ShardManager:
         self._shards |= term.shards
         for shard in term.shards.values():
             shard.reconfigure()  # the settings may have changed during the load
+            shard.queues.start()
         for number in term.numbers:
             self._notify(number)
 

@@ -13,6 +13,7 @@ from uuid import UUID
 from broker.groups.pending_offsets import Offset, Offsets, PendingOffsets
 from broker.peers.shards import SinkOffsetsRequest
 from broker.peers.transactions import Ack, Refused
+from broker.queues.shard_queues import ShardQueues
 from raftish.net.rpc import Respond
 from storage.io.clock import Scheduler
 from txn import keys
@@ -48,6 +49,7 @@ class OffsetParticipant:
         store: MetaStore,
         scheduler: Scheduler,
         pending: PendingOffsets,
+        queues: ShardQueues,
         *,
         number: int,
         term: int,
@@ -58,6 +60,7 @@ class OffsetParticipant:
         self._store = store
         self._scheduler = scheduler
         self._pending = pending
+        self._queues = queues
         self._stats = stats
         self._shard_of = shard_of
         self.protocol = Participant(
@@ -100,13 +103,22 @@ class OffsetParticipant:
 
         `done` gets None when they are replicated, or committed in Raft if the transaction is durable (D2). It gets
         INVALID_COMMIT_OFFSET_SIZE if the store refuses them, and a retriable error if the store fails.
+
+        The offsets of a share group list the records to acknowledge. If those are refused, `done` gets
+        ILLEGAL_GENERATION when the veto is as safe as the offsets would have been (Q1, Q6).
         """
+        conflict: KafkaError | None = None
 
         def recorded(error: Exception | None) -> None:
-            done(unavailable(error) if error is not None else None)
+            done(unavailable(error) if error is not None else conflict)
 
         try:
-            self._pending.hold(writer.key, group_id, offsets)
+            if not self._queues.takes(group_id):
+                self._pending.hold(writer.key, group_id, offsets)
+            else:
+                self._store.check()
+                if reason := self._queues.hold(writer.key, group_id, offsets):
+                    conflict = KafkaError(ErrorCode.illegal_generation, reason)
         except InvalidOperation as refused:
             done(KafkaError(ErrorCode.invalid_commit_offset_size, str(refused)))
         except StoreFailed as failure:

@@ -9,6 +9,7 @@ from uuid import UUID
 from broker.config.broker_settings import BrokerSettings
 from broker.coordinator.producer_ids import ProducerIds
 from broker.groups.consumer.topics import TopicAccess
+from broker.queues.logs import LogClient
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.exchange import Exchange
@@ -36,6 +37,7 @@ class NodeServices:
     stats: TransactionStats
     producer_ids: ProducerIds
     routes: Exchange
+    queue_logs: LogClient
     shard_of: Callable[[str], int]
     """Returns the shard of a transactional id, a sink or a consumer group."""
     shard_leader: Callable[[int], int | None]

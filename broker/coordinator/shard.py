@@ -6,10 +6,14 @@ with the term.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from functools import partial
+from uuid import UUID
 
 from broker.config.broker_config import BrokerConfig
+from broker.config.group_settings import EXACTLY_ONCE, ShareSettings
 from broker.coordinator import configs
+from broker.coordinator.dead_letters import DeadLetters
 from broker.coordinator.offset_participant import OffsetParticipant
 from broker.coordinator.services import NodeServices
 from broker.coordinator.sink_offsets import SinkOffsets
@@ -19,7 +23,9 @@ from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
 from broker.groups.offsets import GroupOffsets, OffsetBudget
 from broker.groups.pending_offsets import PendingOffsets
+from broker.peers.queues import RecordsAvailable
 from broker.peers.transactions import AbortRequest, Ack, Refused
+from broker.queues.shard_queues import Queue, ShardQueues
 from broker.replicas.raft.term_tasks import TermTasks
 from raftish.net.rpc import Respond
 from storage.io.clock import Timer
@@ -59,12 +65,16 @@ class CoordinatorShard:
             self.coordinator, scheduler, services.rpc, services.shard_of, services.shard_leader
         )
         self._budget = Budget(Charges(services.ledger))
-        pending = PendingOffsets(store, scheduler, term, loss_term, OffsetBudget(store, self._budget))
+        self.queues = ShardQueues(store, scheduler, self._budget.charges, self)
+        pending = PendingOffsets(
+            store, scheduler, term, loss_term, self.queues, OffsetBudget(store, self._budget)
+        )
         self.offsets = GroupOffsets(store, self.topics, pending)
         self.participant = OffsetParticipant(
             store,
             scheduler,
             self.offsets.pending,
+            self.queues,
             number=number,
             term=term,
             shard_of=services.shard_of,
@@ -74,6 +84,7 @@ class CoordinatorShard:
         self._group_timer: Timer | None = None
         self._group_timer_at_ms = 0
         self._load_groups()
+        self._dead_letters = DeadLetters(coordinator, self.participant, self.queues, scheduler, services)
 
     @property
     def config(self) -> BrokerConfig:
@@ -112,6 +123,36 @@ class CoordinatorShard:
             respond(Ack() if error is None else Refused(error.code, error.message))
 
         self.coordinator.abort_by_administrator(request.key, ended)
+
+    # Share groups. All but the first method implement `QueueHost`.
+
+    async def refresh_logs(self, queues: Collection[Queue]) -> bool:
+        """Update `Queue.log`, and return whether all leaders have answered."""
+        spans = await self._services.queue_logs.spans(queue.partition for queue in queues)
+        for queue in queues:
+            if span := spans.get(queue.partition):
+                queue.log = span[0], max(span[1], queue.log[1])
+        return all(queue.partition in spans for queue in queues)
+
+    def share_settings(self, group_id: str) -> ShareSettings:
+        return self.settings.share(group_id)
+
+    def is_exactly_once(self, group_id: str) -> bool:
+        return self.settings.groups.get(group_id, {}).get(EXACTLY_ONCE) == "true"
+
+    def share_group_owner(self, group_id: str) -> str | None:
+        group = self.groups.share.groups.get(group_id)
+        return None if group is None else group.owner
+
+    def topic_name(self, topic_id: UUID) -> str | None:
+        topic = self.topics.get_by_id(topic_id)
+        return None if topic is None else topic.name
+
+    def notify_leader(self, node: int, message: RecordsAvailable) -> None:
+        self._services.rpc.send(node, message)
+
+    def write_dead_letters(self, group_id: str) -> None:
+        self._dead_letters.start(group_id, self.share_group_owner(group_id) or "")
 
     # Consumer groups.
 

@@ -90,11 +90,11 @@ class SinkOffsets:
             self._busy.add(sink)
             try:
                 chosen = list(winners)
-                generation = await _result(partial(batches.check_commit, sink, batch, attempt, winners))
+                generation = await result_future(partial(batches.check_commit, sink, batch, attempt, winners))
                 if generation is not None:
                     init = InitRequest(sink + OFFSETS_MEMBER, min(TIMEOUT_MS, max_timeout_ms), owner=owner)
                     chosen.append(await self._vote(sink, batch, attempt, generation, init, offsets))
-                outcome: GroupOutcome = await _result(
+                outcome: GroupOutcome = await result_future(
                     lambda done: batches.commit(sink, batch, attempt, chosen, done, fingerprint, owner)
                 )
             except KafkaError as refused:
@@ -128,17 +128,19 @@ class SinkOffsets:
     ) -> Winner:
         """Run the member's transaction up to its vote. Raises a KafkaError for the client."""
         coordinator, timeout_ms = self._coordinator, init.timeout_ms
-        identity: Identity = await _result(partial(coordinator.ids.init_producer, init))
+        identity: Identity = await result_future(partial(coordinator.ids.init_producer, init))
         member = init.name, identity.producer_id, identity.epoch
         try:
             enlist = coordinator.multi_producer.enlist
-            enlisted = await _result(partial(enlist, sink, batch, attempt, generation, timeout_ms, member))
+            enlisted = await result_future(
+                partial(enlist, sink, batch, attempt, generation, timeout_ms, member)
+            )
             if not enlisted.repeated:
                 await gather(
                     self._hold(member, group_id, of_group, init.owner)
                     for group_id, of_group in offsets.items()
                 )
-                await _result(partial(coordinator.end, *member, True, bump=True))
+                await result_future(partial(coordinator.end, *member, True, bump=True))
         except KafkaError as error:
             if error.code not in _INTERRUPTED:
                 raise
@@ -166,7 +168,7 @@ class SinkOffsets:
                 raise KafkaError(answer.code, answer.message)
 
 
-def _result(start: Callable[[Callable[[T | KafkaError], None]], None]) -> Future[T]:
+def result_future(start: Callable[[Callable[[T | KafkaError], None]], None]) -> Future[T]:
     """Return a future of what `start` passes to its callback. It fails if that is a KafkaError."""
     future: Future[T] = Future()
     start(

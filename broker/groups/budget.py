@@ -32,6 +32,10 @@ class Budget:
         self.used_bytes += extra_bytes
         self.charges.add(Resource.GROUP_MEMORY_BYTES, owner, extra_bytes)
 
+    def has_group(self, group_id: str) -> bool:
+        """Return whether a group of any type has this id."""
+        return group_id in self._owners
+
     def group_refusal(self, group_id: str, owner: str) -> str | None:
         """Return why `owner` may not create this group; None if it may, or if the group exists."""
         return None if group_id in self._owners else self.ledger.refusal(Resource.GROUPS, owner)

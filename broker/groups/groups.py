@@ -2,7 +2,7 @@
 
 A group id belongs to either the classic coordinator or the consumer (KIP-848) coordinator, never both, and each
 request is routed to the owner. Ownership can change when a member of the other protocol joins or when the last
-KIP-848 member leaves; see `consumer.migration`.
+KIP-848 member leaves; see `consumer.migration`. A share group keeps its id until it is deleted.
 
 Times are in milliseconds of a monotonic clock.
 """
@@ -19,11 +19,15 @@ from broker.groups.consumer import queries
 from broker.groups.consumer.classic_members import ClassicMembers
 from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.core import ChangeStore, Core
-from broker.groups.consumer.embedded import PROTOCOL_TYPE
 from broker.groups.consumer.group import ConsumerGroup, GroupChange
 from broker.groups.consumer.heartbeat import Heartbeats
 from broker.groups.consumer.member import PatternSubscriber
-from broker.groups.consumer.messages import ConsumerGroupDescription, HeartbeatReply, HeartbeatRequest
+from broker.groups.consumer.messages import (
+    ConsumerGroupDescription,
+    HeartbeatReply,
+    HeartbeatRequest,
+    HeartbeatResult,
+)
 from broker.groups.consumer.migration import REBALANCE_KEY, Migration
 from broker.groups.consumer.record import StoredGroup, read_group
 from broker.groups.consumer.topics import TopicAccess, TopicSource
@@ -31,10 +35,12 @@ from broker.groups.coordinator import GroupCoordinator
 from broker.groups.messages import (
     CONSUMER_TYPE,
     NO_MEMBER_ID,
+    SHARE_TYPE,
     GroupDescription,
     GroupOverview,
     JoinReply,
     JoinRequest,
+    JoinResult,
     LeaveRequest,
     LeaveResult,
     LeavingMember,
@@ -44,6 +50,7 @@ from broker.groups.messages import (
     SyncResult,
 )
 from broker.groups.rebalance import store_error
+from broker.groups.share import ShareCore, ShareGroups
 from broker.groups.states import GroupState
 from wire.errors import ErrorCode, KafkaError
 
@@ -68,7 +75,7 @@ class Groups:
         access: TopicAccess,
         new_member_id: Callable[[str], str],
         store: ChangeStore,
-        overrides: Overrides = lambda _group_id, defaults: defaults,
+        overrides: Overrides = lambda _kind, _group_id, defaults: defaults,
         budget: Budget,
     ) -> None:
         self._classic = GroupCoordinator(
@@ -82,6 +89,9 @@ class Groups:
         migration = Migration(self._consumer, self._shared)
         self._heartbeats = Heartbeats(self._consumer, migration, new_member_id)
         self._classic_members = ClassicMembers(self._consumer, migration, new_member_id)
+        self.share = ShareGroups(
+            ShareCore(consumer_config, self._shared, topics, access, store, overrides), new_member_id
+        )
 
     # -- loading and timers
 
@@ -100,7 +110,8 @@ class Groups:
         with self._shared.outbox:
             for group_id, records in stored.items():
                 if group_id not in classic:
-                    self._consumer.adopt(read_group(group_id, records))
+                    group = read_group(group_id, records)
+                    self._core_of(group).adopt(group)
             for group_id, record in classic.items():
                 if record.get(REBALANCE_KEY) and self._shared.groups[group_id].state is GroupState.STABLE:
                     self._shared.prepare(self._shared.groups[group_id])
@@ -123,7 +134,13 @@ class Groups:
         """Handle ConsumerGroupHeartbeat. `reply` is called once, after the state it reports is durable."""
         with self._shared.outbox:
             self._shared.advance(now_ms)
-            self._heartbeats.heartbeat(request, reply)
+            if request.group_id in self.share.groups:
+                message = f"group {request.group_id!r} is a share group"
+                self._shared.outbox.add(
+                    reply, HeartbeatResult(error=ErrorCode.group_id_not_found, message=message)
+                )
+            else:
+                self._heartbeats.heartbeat(request, reply)
 
     def consumer_heartbeat_in_steps(
         self, request: HeartbeatRequest, now_ms: Callable[[], int], reply: HeartbeatReply
@@ -155,6 +172,10 @@ class Groups:
         """Handle JoinGroup. An empty KIP-848 group is replaced by a classic group when a new member joins."""
         with self._shared.outbox:
             self._shared.advance(now_ms)
+            if request.group_id in self.share.groups:
+                refused = JoinResult(error=ErrorCode.inconsistent_group_protocol, member_id=request.member_id)
+                self._shared.outbox.add(reply, refused)
+                return
             group = self._consumer.groups.get(request.group_id)
             if group is not None and group.members:
                 self._classic_members.join(group, request, reply)
@@ -229,6 +250,8 @@ class Groups:
                 transactional=transactional,
                 knows_epochs=knows_epochs,
             )
+        if group_id in self.share.groups:
+            return ErrorCode.group_id_not_found
         if knows_epochs and generation_id >= 0 and group_id not in self._shared.groups:
             return ErrorCode.group_id_not_found
         return self._classic.validate_offset_commit(
@@ -242,6 +265,8 @@ class Groups:
 
     def validate_offset_fetch(self, group_id: str, member_id: str | None, member_epoch: int) -> ErrorCode:
         """Check that a client may fetch the group's offsets. Only KIP-848 groups validate the member."""
+        if group_id in self.share.groups:
+            return ErrorCode.group_id_not_found
         group = self._consumer.groups.get(group_id)
         return ErrorCode.none if group is None else queries.check_fetch(group, member_id, member_epoch)
 
@@ -249,10 +274,12 @@ class Groups:
 
     def group_ids(self) -> list[str]:
         """Return the groups that have or had members."""
-        return [*self._shared.groups, *self._consumer.groups]
+        return [*self._shared.groups, *self._consumer.groups, *self.share.groups]
 
     def evict(self, group_id: str, owner: str, now_ms: int) -> int:
         """Remove the members and pending member ids of `owner` from a group, and return their number."""
+        if group_id in self.share.groups:
+            return self.share.evict(group_id, owner)
         owners: dict[str, str] = {}
         if classic := self._shared.groups.get(group_id):
             owners = classic.pending_owners | {name: one.owner for name, one in classic.members.items()}
@@ -266,26 +293,30 @@ class Groups:
     def list_groups(self) -> list[GroupOverview]:
         """Return every group that has or had members. Groups that only have offsets are not included."""
         return self._classic.list_groups() + [
-            GroupOverview(group.group_id, PROTOCOL_TYPE, group.state, CONSUMER_TYPE)
-            for group in self._consumer.groups.values()
+            GroupOverview(group.group_id, group.kind, group.state, group.kind)
+            for group in (*self._consumer.groups.values(), *self.share.groups.values())
         ]
 
     def describe(self, group_id: str) -> GroupDescription | None:
-        """Describe a group of either protocol, or return None if it is unknown."""
-        group = self._consumer.groups.get(group_id)
+        """Describe a group of any type, or return None if it is unknown."""
+        group = self._find(group_id)
         return self._classic.describe(group_id) if group is None else self._overall(group)
 
-    def describe_consumer_group(self, group_id: str) -> ConsumerGroupDescription | None:
-        """Describe a KIP-848 group, or return None if the group is unknown or classic."""
-        group = self._consumer.groups.get(group_id)
-        return None if group is None else queries.describe(group, self._consumer.assignor_of(group))
+    def describe_consumer_group(
+        self, group_id: str, kind: str = CONSUMER_TYPE
+    ) -> ConsumerGroupDescription | None:
+        """Describe a KIP-848 group or a share group, or return None if there is no group of this type."""
+        group = self._find(group_id)
+        if group is None or group.kind != kind:
+            return None
+        return queries.describe(group, self._core_of(group).assignor_of(group))
 
     def delete(self, group_id: str, reply: Callable[[ErrorCode], None]) -> None:
         """Handle DeleteGroups for one group.
 
         `reply` is called when the deletion is durable, or immediately with GROUP_ID_NOT_FOUND or NON_EMPTY_GROUP.
         """
-        group = self._consumer.groups.get(group_id)
+        group = self._find(group_id)
         if group is None:
             self._classic.delete(group_id, reply)
             return
@@ -293,19 +324,25 @@ class Groups:
             if group.members:
                 self._shared.outbox.add(reply, ErrorCode.non_empty_group)
                 return
-            self._consumer.replace(group)
-            self._consumer.when_stored(
+            self._core_of(group).replace(group)
+            self._core_of(group).when_stored(
                 group, lambda error: reply(ErrorCode.none if error is None else store_error(error))
             )
 
     # -- internals
+
+    def _find(self, group_id: str) -> ConsumerGroup | None:
+        return self._consumer.groups.get(group_id) or self.share.groups.get(group_id)
+
+    def _core_of(self, group: ConsumerGroup) -> Core:
+        return self.share.core if group.kind == SHARE_TYPE else self._consumer
 
     def _overall(self, group: ConsumerGroup) -> GroupDescription:
         return GroupDescription(
             group_id=group.group_id,
             state=group.state,
             generation_id=group.epoch,
-            protocol_type=PROTOCOL_TYPE,
+            protocol_type=group.kind,
             protocol_name="",
             leader_id=None,
             members=tuple(
@@ -319,6 +356,6 @@ class Groups:
                 )
                 for member in group.members.values()
             ),
-            group_type=CONSUMER_TYPE,
+            group_type=group.kind,
             topics=frozenset(self._consumer.subscribed_names(group)),
         )

@@ -22,6 +22,7 @@ NO_GENERATION = -1
 
 CLASSIC_TYPE = "classic"
 CONSUMER_TYPE = "consumer"
+SHARE_TYPE = "share"
 """Group types as reported by ListGroups: the classic protocol and the consumer protocol (KIP-848)."""
 
 

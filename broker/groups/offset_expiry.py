@@ -22,6 +22,7 @@ from collections.abc import Callable
 from broker.groups import GroupDescription
 from broker.groups.consumer.topics import TopicSource
 from broker.groups.group_views import is_empty, subscribed_topics
+from broker.groups.messages import SHARE_TYPE
 from broker.groups.offsets import GroupOffsets
 from broker.groups.pending_offsets import PartitionId
 
@@ -78,6 +79,8 @@ class OffsetExpiry:
         committed = list(self._offsets.commit_times_ms(group_id))
         pending = set(self._offsets.pending.partitions(group_id))
         group = self._describe(group_id)
+        if group is not None and group.group_type == SHARE_TYPE:
+            return 0  # As in Kafka, a share group never expires.
         empty = group is None or is_empty(group)
         in_use: frozenset[str] | None = frozenset()  # None stands for all topics
         empty_since_ms = 0

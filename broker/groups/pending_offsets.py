@@ -20,7 +20,7 @@ from msgspec import Struct
 from storage.io.clock import Scheduler
 from txn import keys
 from txn.keys import TxnKey
-from txn.messages import RETRY_MS, Scope
+from txn.messages import RETRY_MS, VETO, Scope
 from txn.participant.participant import Written
 from txn.store import Delete, MetaStore, Op, Put, Record, StoreFailed
 
@@ -56,6 +56,18 @@ class OffsetCharges(Protocol):
     def changed(self, before: Mapping[str, Record | None]) -> None: ...
 
 
+class PendingAcknowledgements(Protocol):
+    """What transactions hold in the shard's share groups. See `broker.queues.shard_queues`."""
+
+    def transactions(self) -> Collection[TxnKey]: ...
+
+    def is_vetoed(self, transaction: TxnKey) -> bool: ...
+
+    def commit(self, transaction: TxnKey) -> None: ...
+
+    def abort(self, transaction: TxnKey) -> None: ...
+
+
 class _Held(Struct, eq=False):
     """One pending offset."""
 
@@ -75,9 +87,11 @@ class PendingOffsets:
         scheduler: Scheduler,
         term: int,
         loss_term: int,
+        acknowledgements: PendingAcknowledgements,
         charges: OffsetCharges | None = None,
     ) -> None:
         self.charges = charges
+        self._acknowledgements = acknowledgements
         self._store = store
         self._scheduler = scheduler
         self._term = term
@@ -171,10 +185,11 @@ class PendingOffsets:
     # fault point: pending-offsets.prepare
     def prepare(self, transactions: list[TxnKey], done: Written, /) -> None:
         # A vote of an earlier term is replaced only if the transaction has joined again since, which voids it.
-        vote = self._term, self.loss_term()
+        is_vetoed = self._acknowledgements.is_vetoed
+        votes = {key: (self._term, VETO if is_vetoed(key) else self.loss_term()) for key in transactions}
         paths = {key: keys.vote(key) for key in transactions}
         try:
-            lsn = self._store.apply([Put(path, list(vote)) for path in paths.values()]).lsn
+            lsn = self._store.apply([Put(path, list(votes[key])) for key, path in paths.items()]).lsn
         except StoreFailed as failure:
             self._scheduler.call_soon(done, failure)
             return
@@ -183,7 +198,7 @@ class PendingOffsets:
         def durable(error: Exception | None) -> None:
             for key, path in paths.items():
                 if error is None and self._store.get(path) is not None:
-                    self._votes[key] = vote
+                    self._votes[key] = votes[key]
                     self._closed.add(key)  # again, in case an earlier outcome was committed meanwhile
             done(error)
 
@@ -194,6 +209,7 @@ class PendingOffsets:
 
     def show_committed(self, transactions: list[TxnKey], /) -> None:
         for key in transactions:
+            self._acknowledgements.commit(key)
             if key in self._by_transaction or key in self._closed:
                 self._committed.setdefault(key, self._scheduler.now_ms())
 
@@ -202,8 +218,10 @@ class PendingOffsets:
         try:
             for key in committed:
                 self._commit(key)
+                self._acknowledgements.commit(key)
             self._closed.update(aborted)
             for key in aborted:
+                self._acknowledgements.abort(key)
                 for some in _batches(self._by_transaction.get(key, ())):
                     self._store.apply([Delete(held.store_key) for held in some], lazily=True)
             # The counter makes this a write even for unknown transactions, so a deposed leader confirms nothing.
@@ -229,7 +247,7 @@ class PendingOffsets:
             self._scheduler.call_later(RETRY_MS, self._poll, lsn, durable)
 
     def unresolved(self) -> Collection[TxnKey]:
-        return self._closed.union(self._by_transaction)
+        return self._closed.union(self._by_transaction, self._acknowledgements.transactions())
 
     # Internals.
 

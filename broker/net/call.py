@@ -69,6 +69,8 @@ class History(Struct, eq=False):
     """By partition, the offsets of the last Fetch, where it named the current leader epoch."""
     misdirected_list_offsets: int = 0
     """How many ListOffsets requests in a row asked only for partitions that other nodes lead."""
+    on_disconnect: dict[object, Callable[[], object]] = {}
+    """By share session that the connection has opened: what closes it."""
 
 
 class Call(Struct, eq=False):

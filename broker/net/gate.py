@@ -40,6 +40,7 @@ INLINE_BYTES: Final = 4 << 10
 _BYTE_QUOTAS: Final[dict[int, QuotaKind]] = {
     ApiKey.PRODUCE: QuotaKind.PRODUCE_BYTES,
     ApiKey.FETCH: QuotaKind.FETCH_BYTES,
+    ApiKey.SHARE_FETCH: QuotaKind.FETCH_BYTES,
 }
 _UNTHROTTLED: Final = frozenset({ApiKey.API_VERSIONS, ApiKey.SASL_HANDSHAKE, ApiKey.SASL_AUTHENTICATE})
 _SEALOG_CLUSTER: Final = ApiKey.SEALOG_CLUSTER  # looking up an enum member is slow
@@ -210,7 +211,7 @@ class Gate:
         )
 
     def _throttle(self, call: Call, buffers: Sequence[Buffer]) -> Steps[Sequence[Buffer]]:
-        if call.api_key == ApiKey.FETCH:
+        if _BYTE_QUOTAS.get(call.api_key) is QuotaKind.FETCH_BYTES:
             self._charge(QuotaKind.FETCH_BYTES, call, sum(memoryview(one).nbytes for one in buffers))
         debt_ms = self._debt_ms(call)
         if debt_ms:

@@ -313,7 +313,7 @@ class ClientProtocol(asyncio.Protocol):
 class Server:
     """Listens, and keeps the set of open connections within its limit."""
 
-    def __init__(self, node: RequestTarget) -> None:
+    def __init__(self, node: RequestTarget, workers: Workers | None = None) -> None:
         self.node = node
         self.faults = 0
         self.request_stats: defaultdict[int, ApiStats] = defaultdict(ApiStats)
@@ -322,7 +322,7 @@ class Server:
         self._loop: asyncio.AbstractEventLoop | None = None
         self.large_requests = LargeRequests(self._soon, node.scheduler.call_later, ledger)
         self.large_reading = LargeReading(node.scheduler.call_later)
-        self.workers = Workers()
+        self.workers = workers or Workers()
         self.clients: ConnectionLimits[ClientProtocol] = ConnectionLimits(node.config.limits, ledger)
         self._servers: list[asyncio.Server] = []
         self._is_open = False

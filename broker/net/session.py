@@ -285,6 +285,8 @@ class Session:
             call.abandoned = True
             if call.on_abandoned is not None:
                 call.on_abandoned()
+        for close_share_session in list(self._history.on_disconnect.values()):
+            close_share_session()
         self._calls.clear()
         self._out.clear()
         self._queued.clear()

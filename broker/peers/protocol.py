@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from broker.peers import backups, links, membership, ranges, shards, snapshots, transactions, transfer
+from broker.peers import backups, links, membership, queues, ranges, shards, snapshots, transactions, transfer
 from raftish.net.envelope import MessageCodec
 
 CODEC: Final = MessageCodec(
@@ -49,5 +49,12 @@ CODEC: Final = MessageCodec(
         backups.CopyRangeRequest,
         backups.FillRangeRequest,
         backups.RestoreShardRequest,
+        queues.AcquireRequest,
+        queues.AcknowledgeRequest,
+        queues.ReleaseRequest,
+        queues.RecordsAvailable,
+        queues.LogSpansRequest,
+        queues.CopyRecordsRequest,
+        queues.WriteDeadLettersRequest,
     ]
 )

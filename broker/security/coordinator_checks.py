@@ -158,7 +158,7 @@ def assigned_topics(screening: Screening) -> None:
         if all(
             screening.may(Operation.DESCRIBE, TOPIC, topic.topic_name)
             for member in group.members
-            for assignment in (member.assignment, member.target_assignment)
+            for assignment in (member.assignment, getattr(member, "target_assignment", member.assignment))
             for topic in assignment.topic_partitions
         ):
             return group

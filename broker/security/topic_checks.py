@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any, Final
 
+from broker.config.group_settings import DEAD_LETTER_TOPIC
+from broker.config.value_types import trim
 from broker.security.screening import (
     DENIAL_CODES,
     ITEM_COST_US,
@@ -190,16 +192,28 @@ def configs(operation: Operation, response_field: str) -> Check:
         def refusal(resource: Any) -> Fields | None:
             resource_type = _CONFIG_RESOURCES.get(resource.resource_type, CLUSTER)
             name = CLUSTER_NAME if resource_type is CLUSTER else resource.resource_name
-            if screening.authorize(operation, resource_type, name):
+            if not screening.authorize(operation, resource_type, name):
+                code = DENIAL_CODES[resource_type]
+            elif resource_type is ResourceType.GROUP and not _may_write_dead_letters(screening, resource):
+                code = DENIAL_CODES[TOPIC]
+            else:
                 return None
             return {
-                "error_code": DENIAL_CODES[resource_type],
+                "error_code": code,
                 "resource_type": resource.resource_type,
                 "resource_name": resource.resource_name,
             }
 
         return screening.refuse_some("resources", response_field, refusal)
 
+    text = f"{describe(operation, TOPIC)[0]} on each topic or group; on the cluster for a broker"
     return Check(
-        f"{describe(operation, TOPIC)[0]} on each topic or group; on the cluster for a broker", apply
+        text + ("; Write on a dead-letter topic" if operation is Operation.ALTER_CONFIGS else ""), apply
     )
+
+
+def _may_write_dead_letters(screening: Screening, resource: Any) -> bool:
+    """The broker writes dead letters on behalf of whoever names their topic. The handler refuses a repeated setting."""
+    named = (one.value for one in getattr(resource, "configs", ()) if one.name == DEAD_LETTER_TOPIC)
+    topic = trim(next(named, None) or "")
+    return not topic or screening.authorize(Operation.WRITE, TOPIC, topic)

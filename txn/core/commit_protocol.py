@@ -28,6 +28,7 @@ from txn.core.table import ABORTS_PER_STEP, TransactionTable
 from txn.messages import (
     MAX_DEFERRED_PERIODS,
     RETRY_MS,
+    VETO,
     Committed,
     Prepare,
     Query,
@@ -59,6 +60,10 @@ ABORT_RETRY_PERIODS: Final = 2
 """Each repeated Resolve of an abort costs its participant a flush."""
 COMMIT_RETRY_PERIODS: Final = MAX_DEFERRED_PERIODS + 1
 """A participant defers the Outcomes entry of a commit, and its flush."""
+
+_MAY_HAVE_LOST: Final = (
+    "a partition may have lost writes of this transaction, because several replicas failed"
+)
 
 
 class CommitProtocol:
@@ -123,13 +128,16 @@ class CommitProtocol:
     def on_vote(self, vote: Vote) -> None:
         if may_have_lost(vote.joined.term, vote.loss_term):
             for transaction in self._votes.pending(vote.joined, vote.keys):
-                if not transaction.durable:
+                if vote.loss_term == VETO:
+                    self._on_voted_no(
+                        transaction, "a share group has refused acknowledgements of this transaction"
+                    )
+                elif not transaction.durable:
                     self._on_voted_no(transaction)
         self._votes.answer(vote.joined, vote.span, vote.keys)
 
-    def _on_voted_no(self, transaction: Transaction) -> None:
+    def _on_voted_no(self, transaction: Transaction, message: str = _MAY_HAVE_LOST) -> None:
         if transaction.state is PREPARING:
-            message = "a partition may have lost writes of this transaction, because several replicas failed"
             transaction.error = KafkaError(ErrorCode.transaction_abortable, message)
             if transaction.holder is not None:
                 transaction.holder.commit_failed()

@@ -24,7 +24,7 @@ from storage.io.clock import Timer
 from storage.io.disk import MAX_LOADS, ColdRead
 from txn.participant.partition import Partition
 from wire.acls import Operation, ResourceType
-from wire.apis import MAX_ITEMS
+from wire.apis import APIS, MAX_ITEMS
 from wire.codec.building import to_ms
 from wire.codec.fetch_codec import (
     FIRST_WITH_SESSION,
@@ -58,6 +58,15 @@ def handle(node: NodeContext, call: Call, request: FetchRequest) -> Steps[None]:
             _refuse(call, refused.code)
             return
     yield from _Fetch(node, call, request, session, epoch).start()
+
+
+def may_read(node: NodeContext, call: Call, topic: str) -> bool:
+    """Return whether the caller has Read on a topic. A denial is audited."""
+    access, caller = node.access, call.caller
+    if access.authorizer.allows(caller, Operation.READ, ResourceType.TOPIC, topic):
+        return True
+    access.audit.denied(caller, APIS[call.api_key].name, Operation.READ, ResourceType.TOPIC, topic)
+    return False
 
 
 def _refuse(call: Call, code: ErrorCode) -> None:
@@ -266,7 +275,9 @@ class _Fetch:
         for at, (topic, key, entries) in enumerate(self._topics):
             if is_restricted:
                 # An unknown id has no name to authorize, and reveals nothing.
-                if (topic is not None or not by_id) and not self._may_read(topic.name if topic else key):
+                if (topic is not None or not by_id) and not may_read(
+                    self._node, self._call, topic.name if topic else key
+                ):
                     denied.add(at)
                 yield _AUTHORIZE_COST_US  # Nothing has been read yet, so nothing can go stale.
             slots.append([_NOT_READ] * len(entries))
@@ -320,13 +331,6 @@ class _Fetch:
         self._call.retain(read_bytes)
         yield step
         self._call.retain(-read_bytes)
-
-    def _may_read(self, topic: str) -> bool:
-        access, caller = self._node.access, self._call.caller
-        if access.authorizer.allows(caller, Operation.READ, ResourceType.TOPIC, topic):
-            return True
-        access.audit.denied(caller, "Fetch", Operation.READ, ResourceType.TOPIC, topic)
-        return False
 
     def _read_first(self) -> Sequence[int]:
         """Return the read order, with the partitions that were read ahead first."""

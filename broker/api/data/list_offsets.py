@@ -76,6 +76,15 @@ def handle(node: NodeContext, call: Call, request: ListOffsetsRequest) -> Steps[
         call.answer(topics=topics)
 
 
+def start_offset(node: NodeContext, call: Call, partition: Partition, timestamp: int, end: int) -> Steps[int]:
+    """Return where a new reader starts: the earliest offset, the first at or after a time, or else `end`."""
+    if timestamp < 0:
+        return partition.earliest_offset if timestamp == _EARLIEST else end
+    found = yield from _search(call, partition, timestamp, end)
+    found = yield from _search_remote(node, partition, timestamp, found)
+    return end if found.offset < 0 else found.offset
+
+
 def _has_other_leader(node: NodeContext, name: str, index: int) -> bool:
     partition = node.topics.partition(node.topics.get(name), index)
     return node.cluster.leadership(partition).leader not in (NO_NODE, node.cluster.node_id)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 from uuid import UUID
 
@@ -19,23 +20,7 @@ NAMES_ITSELF_VERSION = 1
 
 @stepwise
 def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRequest) -> Steps[None]:
-    def reply(result: HeartbeatResult) -> None:
-        call.answer(
-            error_code=result.error,
-            error_message=result.message,
-            member_id=result.member_id,
-            member_epoch=result.member_epoch,
-            heartbeat_interval=result.heartbeat_interval_ms,
-            assignment=None
-            if result.assignment is None
-            else {
-                "topic_partitions": [
-                    {"topic_id": topic_id, "partitions": tuple(sorted(result.assignment[topic_id]))}
-                    for topic_id in sorted(result.assignment)
-                ]
-            },
-        )
-
+    reply = partial(answer_heartbeat, call)
     # An upgrade takes the topics that this node does not know for deleted, and drops them from the assignments.
     is_upgrade = request.member_epoch == JOIN_EPOCH and node.groups.is_classic(request.group_id)
     if is_upgrade and not (yield from result_of(node.metadata_barrier.wait)):
@@ -64,6 +49,25 @@ def handle(node: CoordinatorShard, call: Call, request: ConsumerGroupHeartbeatRe
         reply,
     )
     node.arm_group_timer()
+
+
+def answer_heartbeat(call: Call, result: HeartbeatResult) -> None:
+    """Respond to ConsumerGroupHeartbeat or ShareGroupHeartbeat."""
+    call.answer(
+        error_code=result.error,
+        error_message=result.message,
+        member_id=result.member_id,
+        member_epoch=result.member_epoch,
+        heartbeat_interval=result.heartbeat_interval_ms,
+        assignment=None
+        if result.assignment is None
+        else {
+            "topic_partitions": [
+                {"topic_id": topic_id, "partitions": tuple(sorted(result.assignment[topic_id]))}
+                for topic_id in sorted(result.assignment)
+            ]
+        },
+    )
 
 
 def _owned(topics: Any) -> dict[UUID, frozenset[int]] | None:

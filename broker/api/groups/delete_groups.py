@@ -48,9 +48,11 @@ def delete_group(node: CoordinatorShard, group_id: str, reply: Any) -> None:
     if group is None:
         reply(ErrorCode.group_id_not_found)
         return
-    if not group_views.is_empty(group):
+    if not group_views.is_empty(group) or node.queues.has_pending(group_id):
         reply(ErrorCode.non_empty_group)
         return
+    for queue in list(node.queues.of(group_id).values()):
+        node.queues.delete(queue)
     try:
         lsn = node.offsets.delete_group(group_id)
     except StoreFailed:

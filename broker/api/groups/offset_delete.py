@@ -6,6 +6,7 @@ from broker.api.groups.offset_commit import answer_partitions
 from broker.api.waits import catch_up_on_topics
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
+from broker.groups.messages import SHARE_TYPE
 from broker.net.call import Call, Steps, stepwise
 from txn.records import TopicPartition
 from txn.store import StoreFailed
@@ -33,7 +34,7 @@ def handle(node: CoordinatorShard, call: Call, request: OffsetDeleteRequest) -> 
         yield 2
     # No pause from here on: the group must not change between the check and the deletion.
     group = group_views.describe(node, request.group_id)
-    if group is None:
+    if group is None or group.group_type == SHARE_TYPE:
         call.answer(error_code=ErrorCode.group_id_not_found, topics=())
         return
     if group.members and group.protocol_type != group_views.CONSUMER_PROTOCOL:

@@ -1,4 +1,7 @@
-"""TxnOffsetCommit (key 28; KIP-447): consumer offsets that take effect when the transaction commits."""
+"""TxnOffsetCommit (key 28; KIP-447): consumer offsets that take effect when the transaction commits.
+
+For a share group, each offset's metadata lists the records that the transaction acknowledges.
+"""
 
 from __future__ import annotations
 
@@ -12,9 +15,10 @@ from broker.api.groups.offset_commit import (
     empty_group_error,
 )
 from broker.api.transactions.txn_errors import code_for
-from broker.api.waits import pause, result_of
+from broker.api.waits import outcome_of, pause, result_of
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, Steps, stepwise
+from raftish.tasks import Task
 from txn.core.identities import wrong_producer
 from txn.keys import TxnKey
 from wire.errors import ErrorCode, KafkaError
@@ -32,6 +36,9 @@ def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) 
     """
     checked = yield from check_offsets(node, request.topics, call.caller.owner)
     name, group_id = request.transactional_id, request.group_id
+    if group_id in node.queues.groups and not (yield from _learn_log_ends(node, group_id, checked)):
+        answer_partitions(call, request, checked.codes, ErrorCode.coordinator_load_in_progress)
+        return
     producer = request.producer_id, request.producer_epoch
     implicit = call.version >= IMPLICIT_ADD_VERSION
     participant = node.participant
@@ -68,13 +75,22 @@ def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) 
         yield pause(node.scheduler)
 
 
+def _learn_log_ends(node: CoordinatorShard, group_id: str, checked: CheckedOffsets) -> Steps[bool]:
+    """Ask the leaders about offsets that seem to be beyond their logs (Q6). Returns whether all have answered."""
+    queues = node.queues.of(group_id)
+    unsure = [
+        queues[at] for at, one in checked.offsets.items() if at in queues and one.offset > queues[at].log[1]
+    ]
+    return not unsure or (yield from outcome_of(Task(node.refresh_logs(unsure))))
+
+
 def _validate(
     node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest, checked: CheckedOffsets
 ) -> ErrorCode:
     """Return the consumer group's verdict on the member that the request names."""
     if not request.group_id:
         return ErrorCode.invalid_group_id
-    if call.version < MEMBER_VERSION:
+    if call.version < MEMBER_VERSION or node.queues.takes(request.group_id):
         return ErrorCode.none
     refused = node.groups.validate_offset_commit(
         request.group_id,

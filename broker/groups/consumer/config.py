@@ -63,5 +63,5 @@ class ConsumerConfig:
             )
 
 
-Overrides = Callable[[str, ConsumerConfig], ConsumerConfig]
-"""Returns the settings of one group, given its id and the broker's defaults."""
+Overrides = Callable[[str, str, ConsumerConfig], ConsumerConfig]
+"""Returns the settings of one group, given its type, its id and the broker's defaults."""

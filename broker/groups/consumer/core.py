@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final, TypeAlias, TypeVar
 from uuid import UUID
 
-from broker.groups.consumer.assignors import ASSIGNORS, Subscriber
+from broker.groups.consumer.assignors import ASSIGNORS, Assignor, Subscriber
 from broker.groups.consumer.config import ConsumerConfig, Overrides
 from broker.groups.consumer.group import (
     PARTITION_BYTES,
@@ -85,7 +85,7 @@ class Core:
 
     def config_of(self, group: ConsumerGroup) -> ConsumerConfig:
         """Return the broker's settings, overridden by the group's own."""
-        return self._overrides(group.group_id, self.config)
+        return self._overrides(group.kind, group.group_id, self.config)
 
     def adopt(self, group: ConsumerGroup) -> None:
         """Register a group and start its members' timers."""
@@ -281,8 +281,11 @@ class Core:
                 instance_id=profile.instance_id,
                 current=group.target_of(member.member_id),
             )
-        assigned = ASSIGNORS[self.assignor_of(group)](subscribers, counts)
+        assigned = self.assignor(group)(subscribers, counts)
         return {member_id: assigned.get(member_id, {}) for member_id in group.members}
+
+    def assignor(self, group: ConsumerGroup) -> Assignor:
+        return ASSIGNORS[self.assignor_of(group)]
 
     def assignor_of(self, group: ConsumerGroup) -> str:
         """Return the assignor that most members request. Ties go to the first in the configuration."""

@@ -3,7 +3,8 @@
 Invariants:
 
 - The derived counts (owners, topic names, patterns, assignor votes, memory) always match the members.
-- A partition has at most one owner. Claiming another member's partition raises `AlreadyOwned`.
+- A partition has at most one owner. Claiming another member's partition raises `AlreadyOwned`. In a share group,
+  no partition has an owner.
 - Every change records the previous value, so that it can be stored as a delta and rolled back on failure.
 """
 
@@ -19,6 +20,7 @@ from broker.groups.budget import Budget
 from broker.groups.consumer.member import Epochs, Member, Partitions, PatternSubscriber, Profile
 from broker.groups.consumer.topics import TopicPatterns
 from broker.groups.deadlines import Deadline
+from broker.groups.messages import CONSUMER_TYPE, SHARE_TYPE
 from broker.groups.record import GroupRecord
 from broker.groups.states import ConsumerGroupState
 
@@ -98,7 +100,8 @@ class SharedAccounting:
 class ConsumerGroup:
     """The members, epochs and target assignment of one group. Call `open` to start accounting and persistence."""
 
-    def __init__(self, group_id: str, owner: str = "") -> None:
+    def __init__(self, group_id: str, owner: str = "", kind: str = CONSUMER_TYPE) -> None:
+        self.kind = kind
         self.owner = owner
         self.group_id = group_id
         self.header = Header(FIRST_EPOCH, 0, 0)
@@ -167,6 +170,8 @@ class ConsumerGroup:
     def state(self) -> ConsumerGroupState:
         if not self.members:
             return ConsumerGroupState.EMPTY
+        if self.kind == SHARE_TYPE:
+            return ConsumerGroupState.STABLE
         if self.assignment_epoch < self.epoch:
             return ConsumerGroupState.ASSIGNING
         if all(member.is_settled(self.assignment_epoch) for member in self.members.values()):
@@ -297,8 +302,11 @@ class ConsumerGroup:
             owner = self._target_owners[member_id] = self.owner if member is None else member.profile.owner
             self._grow(owner, PARTITION_BYTES * _size(partitions))
 
+    def _owned(self, member: Member) -> tuple[Epochs, ...]:
+        return () if self.kind == SHARE_TYPE else (member.assigned, member.revoking)
+
     def _claim(self, member: Member) -> None:
-        for epochs in (member.assigned, member.revoking):
+        for epochs in self._owned(member):
             for topic_id, numbers in epochs.items():
                 owners = self._owners.setdefault(topic_id, {})
                 for number in numbers:
@@ -307,7 +315,7 @@ class ConsumerGroup:
                         raise AlreadyOwned(self.group_id, topic_id, number, other, member.member_id)
 
     def _release(self, member: Member) -> None:
-        for epochs in (member.assigned, member.revoking):
+        for epochs in self._owned(member):
             for topic_id, numbers in epochs.items():
                 owners = self._owners[topic_id]
                 for number in numbers:

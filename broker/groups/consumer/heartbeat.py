@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from typing import Protocol
 
 from broker.groups.consumer.core import Core
 from broker.groups.consumer.group import ConsumerGroup
@@ -23,17 +24,24 @@ from broker.groups.consumer.member import (
     without_epochs,
 )
 from broker.groups.consumer.messages import HeartbeatReply, HeartbeatRequest, HeartbeatResult
-from broker.groups.consumer.migration import Migration
 from broker.groups.rebalance import store_error
 from wire.errors import ErrorCode, KafkaError
+
+
+class GroupFactory(Protocol):
+    """Creates the group for a first member. See `Migration`."""
+
+    def plan_consumer_group(self, group_id: str, owner: str) -> ConsumerGroup: ...
+
+    def carry_out(self, planned: ConsumerGroup) -> None: ...
 
 
 class Heartbeats:
     """Handles ConsumerGroupHeartbeat for all groups. Must be called inside the shared `Outbox` context."""
 
-    def __init__(self, core: Core, migration: Migration, new_member_id: Callable[[str], str]) -> None:
+    def __init__(self, core: Core, factory: GroupFactory, new_member_id: Callable[[str], str]) -> None:
         self._core = core
-        self._migration = migration
+        self._factory = factory
         self._new_member_id = new_member_id
 
     def heartbeat(self, request: HeartbeatRequest, reply: HeartbeatReply) -> None:
@@ -109,7 +117,7 @@ class Heartbeats:
         if group is None:
             if not joins:
                 raise _no_group(request.group_id)
-            group = self._migration.plan_consumer_group(request.group_id, request.owner)
+            group = self._factory.plan_consumer_group(request.group_id, request.owner)
         member_id = request.member_id or self._new_member_id(request.client_id)
         predecessor, before = self._find(group, request, member_id)
         if before is None and len(group.members) >= core.shared.config.max_members_per_group:
@@ -132,7 +140,7 @@ class Heartbeats:
 
         # Validation is complete. The code below changes the group and must not reject the request.
         if group.group_id not in core.groups:
-            self._migration.carry_out(group)
+            self._factory.carry_out(group)
         if predecessor is not None:
             target = group.target_of(predecessor.member_id)
             core.remove_member(group, predecessor)
@@ -247,7 +255,7 @@ def _check_epoch(member: Member, request: HeartbeatRequest) -> None:
 
 
 def _no_group(group_id: str) -> KafkaError:
-    return KafkaError(ErrorCode.group_id_not_found, f"there is no consumer group {group_id!r}")
+    return KafkaError(ErrorCode.group_id_not_found, f"there is no group {group_id!r} of this type")
 
 
 def _invalid(what: str) -> KafkaError:

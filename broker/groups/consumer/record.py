@@ -23,9 +23,10 @@ from broker.groups.consumer.member import (
     Partitions,
     Profile,
 )
+from broker.groups.messages import CONSUMER_TYPE, SHARE_TYPE
 from broker.groups.record import BadGroupRecord, GroupRecord, owner_field
 
-KIND: Final = "consumer"
+KINDS: Final = (CONSUMER_TYPE, SHARE_TYPE)
 """Distinguishes these records from classic group records, which have no "kind" field."""
 
 RECORD_VERSION: Final = 1
@@ -41,7 +42,7 @@ class StoredGroup:
 
     @property
     def is_consumer_group(self) -> bool:
-        return self.state is not None and self.state.get("kind") == KIND
+        return self.state is not None and self.state.get("kind") in KINDS
 
 
 _Stored: TypeAlias = Mapping[str, Any]
@@ -69,10 +70,11 @@ def read_group(group_id: str, stored: StoredGroup) -> ConsumerGroup:
     group = ConsumerGroup(group_id)
     try:
         state = stored.state
-        if state is None or state["kind"] != KIND or state["version"] != RECORD_VERSION:
+        if state is None or state["kind"] not in KINDS or state["version"] != RECORD_VERSION:
             raise BadGroupRecord(f"group {group_id!r}: this version cannot read its record: {state!r}")
         if len(stored.members) != state["members"] or stored.members.keys() != stored.assignments.keys():
             raise BadGroupRecord(f"group {group_id!r}: its group, member and assignment records do not match")
+        group.kind = state["kind"]
         for member_id, record in stored.members.items():
             _read_member(group, member_id, record, stored.assignments[member_id])
         group.owner = state.get("owner", "")
@@ -87,7 +89,7 @@ def read_group(group_id: str, stored: StoredGroup) -> ConsumerGroup:
 def _state_record(group: ConsumerGroup) -> GroupRecord:
     return {
         "version": RECORD_VERSION,
-        "kind": KIND,
+        "kind": group.kind,
         "epoch": group.header.epoch,
         "assignment_epoch": group.header.assignment_epoch,
         "topics_hash": group.header.topics_hash,

@@ -80,7 +80,11 @@ def test_settings_apply_to_the_members_of_their_group_only(brokers: Deployment) 
 def test_invalid_settings_are_refused(size: int) -> None:
     brokers = Deployment(size, limits=Limits(group_settings=1))
     for values in (
-        {"share.session.timeout.ms": "45000"},
+        {"streams.session.timeout.ms": "45000"},
+        {"share.heartbeat.interval.ms": "45000"},
+        {"share.auto.offset.reset": "by_duration:P"},
+        {"share.delivery.count.limit": "1"},
+        {"errors.deadletterqueue.topic.name": "__letters"},
         {SESSION_TIMEOUT: "soon"},
         {SESSION_TIMEOUT: "2000"},  # below the default heartbeat interval
         {SESSION_TIMEOUT: "999", HEARTBEAT_INTERVAL: "1"},

@@ -24,7 +24,7 @@ from typing import Any
 from tests.simulation.model.fingerprint import Constant
 from tests.simulation.model.oracle import ATTEMPT, EXCUSED, Fact, Value, View
 from tests.simulation.model.process import Address, Delay, Envelope, Input, Process, Request
-from tests.simulation.model.shards import COORDINATOR, TIMEOUT_MS, producer_id
+from tests.simulation.model.shards import COORDINATOR, GROUP, TIMEOUT_MS, producer_id
 from wire.errors import ErrorCode, KafkaError
 
 DURABLE_TIMEOUT_MS = 100_000
@@ -40,6 +40,8 @@ class Script(Constant):
     """By default its name."""
     durable: bool = False
     two_phase: bool = False
+    is_worker: bool = False
+    """Whether "g" acknowledges the record of a share group. A worker ignores a conflict, and tries to commit."""
     attempt: int = 0
     """The number of its attempt at the multi-producer transaction, if it is a member or the driver."""
     is_chosen: bool = True
@@ -112,7 +114,13 @@ class Client(Process):
         (_, request), self._pending, self.refusals = self._pending, None, 0
         # Under transactions v1, a late request would be taken for one of the next transaction (KIP-890).
         self.output.disconnects = request.kind == "init" or (request.kind == "end" and not request.v2)
-        if response.code is ErrorCode.none:
+        is_listed = self._script.is_worker and self._word == GROUP and request.kind == "write"
+        if is_listed and response.code in (ErrorCode.none, ErrorCode.illegal_generation):
+            self.report("listed", self._transaction)
+            if response.code:
+                self.report(*EXCUSED)
+            self._advance()
+        elif response.code is ErrorCode.none:
             self._succeeded(request, response.result)
         else:
             self._failed(request, response.code)

@@ -15,6 +15,8 @@ current leaders have committed.
     ("outcome", key, is committed)          a coordinator acted on this outcome
     ("resolved", topic, key, is committed)  a range applied this outcome to writes
     ("deleted", topic)
+    ("listed", transaction)                 it has asked to acknowledge the share group's record, and got an answer
+    ("job done",)                           the shard has committed that this record is acknowledged
 """
 
 from __future__ import annotations
@@ -22,6 +24,8 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Any, NamedTuple
+
+from txn.messages import VETO
 
 Fact = tuple[Any, ...]
 
@@ -40,6 +44,10 @@ class Value(NamedTuple):
     """The client's name for it. The chosen members of a multi-producer transaction share one."""
     place: str
     number: int
+
+
+JOB = Value("", "g", 0)
+"""The record of a share group. Its shard keeps this value while the record is pending or acknowledged."""
 
 
 class View(NamedTuple):
@@ -81,6 +89,12 @@ class History:
             if (value.place[0],) not in of["deleted"]
         }
         _check_clients(of, committed)
+        workers = {transaction for (transaction,) in of["listed"]} & committed
+        if len(workers) > 1:
+            raise Violation(f"Q1: {sorted(workers)} have both acknowledged the record")
+        if of["job done"] and not any(is_committed for _, is_committed in of["outcome"]):
+            raise Violation("Q4: the record is acknowledged, but no transaction has committed")
+        self._required |= {JOB} if workers else set()
         _check_outcomes(of)
         for transaction, place, values in of["read"]:
             missed = {one for one in self._required if one[:2] == (transaction, place)} - set(values)
@@ -93,7 +107,8 @@ class History:
         counts = Counter(kept)
         for value in sorted(self._required):
             if counts[value] != 1:
-                raise Violation(f"T1: {value} is committed, but the log has it {counts[value]} times")
+                label = "Q3" if value == JOB else "T1"
+                raise Violation(f"{label}: {value} is committed, but the log has it {counts[value]} times")
         if sorted(kept, key=lambda value: value[:2]) != sorted(kept):
             raise Violation(f"T1: the writes of a transaction are out of order: {kept}")
 
@@ -121,7 +136,7 @@ def _check_outcomes(of: defaultdict[str, set[Fact]]) -> None:
             for voted_on, topic_id, partition, term, loss_term in of["vote"]
             if (voted_on, topic_id) == (key, scope.topic_id)
             and term >= scope.term
-            and (is_durable or loss_term <= scope.term)
+            and (loss_term != VETO if is_durable else loss_term <= scope.term)
         }
         return partitions.issuperset(range(scope.first, scope.last + 1))
 

@@ -9,7 +9,13 @@ from unittest.mock import patch
 from broker.metadata import succession
 from storage.log.transactions import RangeTransactions
 from storage.segment.producers import ProducerStates
-from tests.simulation.cluster.mutants import offset_mutants, reshape_mutants, two_phase_mutants, txn_mutants
+from tests.simulation.cluster.mutants import (
+    offset_mutants,
+    queue_mutants,
+    reshape_mutants,
+    two_phase_mutants,
+    txn_mutants,
+)
 from tests.simulation.detection import Mutant
 from tests.support.fault_points import fault_point
 from txn.core import commit_protocol
@@ -186,6 +192,10 @@ PLANTED = [
     Planted("forced-inherited", forces_the_abort_of_any_commit, "forced-abort-v2", "T1"),
     Planted("forced-durable", forces_the_abort_of_any_commit, "forced-durable-v2", "T1"),
     Planted("unfenced-late-outcome", keeps_the_epoch_when_it_stops_waiting, "late-outcome-v1", "T1"),
+    Planted("no-conflicts", queue_mutants.finds_no_conflicts, "queue-v2", "Q1"),
+    Planted("no-veto", queue_mutants.votes_yes_after_a_conflict, "queue-loss-v2", "Q1"),
+    Planted("commit-releases", queue_mutants.commit_releases_records, "queue-abort-v2", "Q3"),
+    Planted("abort-acknowledges", queue_mutants.abort_acknowledges_records, "queue-abort-v2", "Q4"),
     # Bugs that the model checker has found.
     Planted(
         "decision-deleted-early",

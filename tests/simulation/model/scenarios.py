@@ -72,6 +72,19 @@ _add("offsets", "v1 v2", "init | g t0 commit", group_shard=1)
 _add("aborted-offsets", "v1", "init | g abort g commit", group_shard=1)
 _add("local-offsets", "v1 v2", "init | g t0 commit", group_shard=0)
 
+# Two workers acknowledge the same record of a share group.
+_WORKER = Script("a", "init g | commit", is_worker=True)
+_RIVAL = Script("b", "init | g commit", is_worker=True)
+_add("queue", "v1 v2", _WORKER, _RIVAL, group_shard=1, faults=0)
+_add("queue-abort", "v2", replace(_WORKER, words="init | g abort g commit"), group_shard=1)
+_add(
+    "queue-loss",
+    "v2",
+    replace(_WORKER, words="init g commit |"),
+    replace(_RIVAL, durable=True),
+    group_shard=1,
+)
+
 # Reads.
 _add("read", "v2", "init t0 t1 | commit", _reader("t1"), ranges=TWO)
 _add(
@@ -172,6 +185,7 @@ def _larger(name: str, faults: int, kinds: Fault) -> tuple[str, Scenario]:
 LARGER = dict(
     [
         _larger("commit-v2", 2, ELECTIONS),
+        _larger("queue-v2", 1, ELECTIONS),
         _larger("two-failures-v1", 2, EVERY_FAULT),
         _larger("abort-v1", 2, Fault.LOSS | Fault.RESTART),
         _larger("next-transaction-v1", 1, EVERY_FAULT),

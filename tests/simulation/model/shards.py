@@ -10,13 +10,17 @@ from functools import partial
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from broker.config.broker_config import BrokerConfig
+from broker.config.group_settings import ShareSettings
 from broker.coordinator import shard_log
 from broker.coordinator.offset_participant import OffsetParticipant
 from broker.groups.pending_offsets import Offset, PendingOffsets
+from broker.queues.shard_queues import ShardQueues
+from broker.queues.share_partition import SharePartition
 from broker.replicas.transactions.exchange import Exchange
 from tests.simulation.model.fingerprint import Constant, Position, Round
 from tests.simulation.model.layout import Layout, topic_id
-from tests.simulation.model.oracle import Value, View, Violation
+from tests.simulation.model.oracle import JOB, Value, View, Violation
 from tests.simulation.model.process import Address, Callback, Envelope, Input, Leader, Request, Response
 from tests.support.fault_points import fault_point
 from txn import keys
@@ -42,6 +46,8 @@ LATE_MS = 1_000_000
 _CONFIG = TxnConfig(two_phase_commit=True)
 _STATS = TransactionStats()
 _CONSUMED = UUID(int=1)
+_QUEUE = keys.share_partition(GROUP, _CONSUMED, 0)
+_SHARE_SETTINGS = ShareSettings.of({}, BrokerConfig())
 
 
 def producer_id(transactional_id: str) -> int:
@@ -173,7 +179,31 @@ class Node(Constant):
     def check(self, *_: object) -> None:
         return
 
-    add = charge = set = check
+    add = charge = set = refusal = check
+
+
+class QueueHost(Constant):
+    """The `QueueHost` of a shard whose group is a share group if `label` is set."""
+
+    def __init__(self, is_queue: bool) -> None:
+        self.label = is_queue
+
+    def is_exactly_once(self, _: str) -> bool:
+        return self.label
+
+    def share_settings(self, _: str) -> ShareSettings:
+        return _SHARE_SETTINGS
+
+    def share_group_owner(self, _: str) -> None:
+        return
+
+    def topic_name(self, _: UUID) -> str:
+        return "jobs"
+
+
+def with_one_job(shard: int) -> Stored:
+    """Return the log of a shard whose group is a share group. Every write to the group acknowledges its only record."""
+    return Stored(StoreBatch(shard, {_QUEUE: [SharePartition.starting_at(0).stored()]}, []))
 
 
 class ShardLeader(Leader):
@@ -207,11 +237,15 @@ class ShardLeader(Leader):
         if self._coordinator:
             load(self._coordinator, found.replay, loss_term, joins_may_survive=not is_restart)
         if has_offsets:
-            self._pending = PendingOffsets(store, self.loop, term, loss_term)
+            queues = ShardQueues(store, self.loop, Node(), QueueHost(_QUEUE in found.values))
+            for queue in queues.of(GROUP).values():
+                queue.log = 0, 1
+            self._pending = PendingOffsets(store, self.loop, term, loss_term, queues)
             self._offsets = OffsetParticipant(
                 store,
                 self.loop,
                 self._pending,
+                queues,
                 number=keys.shard_of_participant(group),
                 term=term,
                 shard_of=lambda _: 0,
@@ -265,6 +299,8 @@ class ShardLeader(Leader):
             for key, value in change.puts.items() if isinstance(change, StoreBatch) else ():
                 if key.startswith(keys.VOTES):
                     self.report("vote", keys.parse_txn(key), b"", 0, *value)
+                elif key == _QUEUE and SharePartition(*value).start_offset:
+                    self.report("job done")
 
     def _check(self, change: Change) -> None:
         replay = self.log.replay
@@ -281,11 +317,15 @@ class ShardLeader(Leader):
     def view(self) -> View:
         offsets = keys.PENDING_OFFSETS, keys.group_offsets(GROUP)
         kept = {_value(value) for key, value in self.log.values.items() if key.startswith(offsets)}
-        temporary = keys.TXN_GROUPS, keys.PENDING_OFFSETS, keys.VOTES
+        temporary = keys.TXN_GROUPS, keys.PENDING_OFFSETS, keys.VOTES, keys.VETOES
         left: list[Any] = [
             *self.log.replay.transactions,
             *(key for key in self.log.values if key.startswith(temporary)),
         ]
+        if _QUEUE in self.log.values:
+            records = SharePartition(*self.log.values[_QUEUE])
+            left += records.transactions()
+            kept |= {JOB} if records.start_offset or records.transactions() else set()
         if self._coordinator is not None:
             left += [held.name for held in self._coordinator.ids if held.busy or held.open]
         if self._pending is not None:
@@ -396,6 +436,8 @@ class ShardLeader(Leader):
         writer = self._offsets.writer(request.producer, GROUP)
         if writer is None:
             self._offsets.join(request.transactional_id, request.producer, GROUP, joined, implicit=request.v2)
+        elif _QUEUE in self.log.values:
+            self._offsets.hold(writer, GROUP, {(_CONSUMED, 0): Offset(1, 0, "ack:0")}, reply)
         else:
             offsets = {(_CONSUMED, value.number): Offset(value.number, 0, value.transaction)}
             self._offsets.hold(writer, GROUP, offsets, reply)

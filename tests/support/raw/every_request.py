@@ -90,10 +90,22 @@ def _fields(key: ApiKey, version: int, ids: Mapping[str, UUID]) -> dict[str, Any
             return member | {"members": [{"member_id": "nobody"}]}
         case ApiKey.DESCRIBE_GROUPS:
             return {"groups": _GROUPS}
-        case ApiKey.CONSUMER_GROUP_DESCRIBE:
+        case ApiKey.CONSUMER_GROUP_DESCRIBE | ApiKey.SHARE_GROUP_DESCRIBE:
             return {"group_ids": _GROUPS}
-        case ApiKey.CONSUMER_GROUP_HEARTBEAT:
+        case ApiKey.CONSUMER_GROUP_HEARTBEAT | ApiKey.SHARE_GROUP_HEARTBEAT:
             return member | {"member_epoch": 5, "subscribed_topic_names": ["own-topic"]}
+        case ApiKey.SHARE_FETCH | ApiKey.SHARE_ACKNOWLEDGE:
+            return member | {"share_session_epoch": 5, "topics": topics(by_id=True, partitions=first)}
+        case ApiKey.DESCRIBE_SHARE_GROUP_OFFSETS:
+            return {
+                "groups": [
+                    {"group_id": name, "topics": topics("topic_name", partitions=[0])} for name in _GROUPS
+                ]
+            }
+        case ApiKey.ALTER_SHARE_GROUP_OFFSETS:
+            return {"group_id": "own-queue", "topics": topics("topic_name", partitions=first)}
+        case ApiKey.DELETE_SHARE_GROUP_OFFSETS:
+            return {"group_id": "own-group", "topics": topics("topic_name")}
         case ApiKey.LIST_GROUPS | ApiKey.LIST_TRANSACTIONS | ApiKey.DESCRIBE_CLIENT_QUOTAS:
             return {}
         case ApiKey.CREATE_TOPICS:
@@ -182,7 +194,17 @@ def _fields(key: ApiKey, version: int, ids: Mapping[str, UUID]) -> dict[str, Any
 
 
 _BATCH = batch(b"value")
-_LABELS = ("name", "topic", "topic_id", "group_id", "key", "resource_name", "transactional_id", "user")
+_LABELS = (
+    "name",
+    "topic",
+    "topic_name",
+    "topic_id",
+    "group_id",
+    "key",
+    "resource_name",
+    "transactional_id",
+    "user",
+)
 
 
 def error_codes(message: Any, ids: Mapping[str, UUID], path: str = "") -> dict[str, str]:

@@ -16,6 +16,7 @@ from broker.api.context import NodeOrController
 from broker.config import group_settings, topic_settings
 from broker.config.broker_settings import Entry, Level, Source, broker_level
 from broker.config.topic_settings import Setting
+from broker.config.value_types import format_value
 from broker.net.call import Call, Fields, error_fields, once_each
 from wire.errors import ErrorCode, KafkaError
 from wire.request_types import DescribeConfigsRequest, DescribeConfigsResource
@@ -67,9 +68,12 @@ def _entries(node: NodeOrController, kind: int, name: str) -> Iterator[tuple[Ent
 
 def _group_entries(node: NodeOrController, own: Mapping[str, str]) -> Iterator[tuple[Entry, _Chain]]:
     for name, setting in group_settings.SETTINGS.items():
-        default = node.settings.entry(f"group.{name}")
         chain = [(Source.GROUP, name, own[name])] if name in own else []
-        chain += [(source, default.name, value) for source, value in default.chain]
+        if setting.default is None:
+            default = node.settings.entry(f"group.{name}")
+            chain += [(source, default.name, value) for source, value in default.chain]
+        else:
+            chain.append((Source.DEFAULT, name, format_value(setting.default)))
         values = tuple((source, value) for source, _, value in chain)
         yield Entry(name, setting.type.config_type, False, values, setting.documentation), tuple(chain)
 

@@ -1,0 +1,35 @@
+"""Planted faults of share groups, for the simulator and the model checker. Each returns a context manager."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+from broker.queues.shard_queues import ShardQueues
+from broker.queues.share_partition import SharePartition, State, Status
+
+
+def finds_no_conflicts():
+    """A transaction may acknowledge a record that another one has acknowledged (violates Q1)."""
+    return patch.object(SharePartition, "conflict", lambda *_: None)
+
+
+def votes_yes_after_a_conflict():
+    """A transaction can commit if its producer ignores a conflict (violates Q1)."""
+    return patch.object(ShardQueues, "is_vetoed", lambda *_: False)
+
+
+def delivers_pending_records():
+    """A record that is pending in a transaction is delivered again (violates Q2)."""
+    return patch.object(
+        Status, "is_available", property(lambda one: one.state is State.OPEN and not one.lock)
+    )
+
+
+def commit_releases_records():
+    """A commit makes its pending records available again (violates Q3)."""
+    return patch.object(ShardQueues, "commit", ShardQueues.abort)
+
+
+def abort_acknowledges_records():
+    """An abort acknowledges its pending records (violates Q4)."""
+    return patch.object(SharePartition, "abort", lambda records, transaction, _: records.commit(transaction))
