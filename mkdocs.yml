@@ -42,6 +42,7 @@ nav:
       - guides/pytest.md
       - guides/spark.md
       - guides/tables.md
+      - guides/queues.md
       - guides/flink.md
       - guides/kafka-connect.md
       - guides/migrate-from-kafka.md
@@ -76,6 +77,7 @@ nav:
       - internals/compiled-modules.md
       - internals/tiered-storage.md
       - internals/snapshots-and-backups.md
+      - internals/queues.md
       - internals/testing.md
       - internals/model-checking.md
       - internals/performance.md

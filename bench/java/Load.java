@@ -35,6 +35,7 @@ public final class Load {
             Map.entry("stream", Stream::run),
             Map.entry("produce", Produce::run),
             Map.entry("consume", Consume::run),
+            Map.entry("share", Share::run),
             Map.entry("first", First::run));
 
     public static void main(String[] args) throws IOException {

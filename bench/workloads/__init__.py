@@ -21,6 +21,7 @@ from bench.workloads import (
     latency,
     link,
     pipeline,
+    queue,
     security,
     snapshots,
     spark,
@@ -33,6 +34,7 @@ ON_SHARED_BROKERS: dict[str, ModuleType] = {
     "end-to-end": end_to_end,
     "pipeline": pipeline,
     "bulk": bulk,
+    "queue": queue,
     "spark": spark,
     "idle-partitions": idle_partitions,  # Last, because its partitions would slow down the others.
 }
@@ -49,7 +51,7 @@ WORKLOADS: dict[str, ModuleType] = ON_SHARED_BROKERS | {
 }
 
 IN_QUICK_RUN = (
-    *(name for name in ON_SHARED_BROKERS if name != "end-to-end"),
+    *(name for name in ON_SHARED_BROKERS if name not in ("end-to-end", "queue")),
     *("cluster", "isolation", "footprint", "growth"),
 )
 """What `--quick` runs unless `--only` names others."""

@@ -80,7 +80,7 @@ async def list_groups(client: Client) -> list[GroupSummary]:
     """Summarize every group that the caller may describe, sorted by name."""
 
     async def of_node(_: int, address: str) -> list[_Group]:
-        response = await client.request(address, ApiKey.LIST_GROUPS)
+        response = await client.request(address, ApiKey.LIST_GROUPS, types_filter=["classic", "consumer"])
         check(response.error_code)
         return await _describe(client, address, [one.group_id for one in response.groups], skip_denied=True)
 

@@ -78,8 +78,28 @@ async def plan_seek(
     topics = topics or (await describe_group(client, group)).summary.topics
     if not topics:
         raise KafkaError(ErrorCode.invalid_request, f"group {group!r} has no offsets; name a topic")
-    parts = await _select(client, topics, partitions)
-    return await _plan(client, parts, target, await _committed(client, group))
+    return await plan_moves(client, topics, partitions, target, await _committed(client, group))
+
+
+async def plan_moves(
+    client: Client,
+    topics: Sequence[str],
+    partitions: Sequence[int],
+    target: str,
+    current: Mapping[TopicPartition, int],
+) -> list[Move]:
+    """Like `plan_seek`, for a group of any type whose positions are `current`."""
+    return await _plan(client, await _select(client, topics, partitions), target, current)
+
+
+def check_unmoved(group: str, moves: Sequence[Move], current: Mapping[TopicPartition, int]) -> None:
+    """Raise KafkaError(NON_EMPTY_GROUP) if a group's positions have changed since `moves` were planned."""
+    for one in moves:
+        if current.get(one.at) not in (one.current, one.offset):
+            raise KafkaError(
+                ErrorCode.non_empty_group,
+                f"group {group!r} has moved in {one.at} since the preview; stop the consumers and try again",
+            )
 
 
 async def plan_skip(
@@ -125,13 +145,7 @@ async def move_group(client: Client, group: str, moves: Sequence[Move]) -> None:
     Raises:
         KafkaError: NON_EMPTY_GROUP if the group has members, or has committed other offsets since the plan.
     """
-    committed = await _committed(client, group)
-    for one in moves:
-        if committed.get(one.at) not in (one.current, one.offset):
-            raise KafkaError(
-                ErrorCode.non_empty_group,
-                f"group {group!r} has moved in {one.at} since the preview; stop the consumers and try again",
-            )
+    check_unmoved(group, moves, await _committed(client, group))
     topics = by_topic({one.at: {"committed_offset": one.offset} for one in moves})
 
     async def attempt() -> None:

@@ -18,6 +18,7 @@ from wire.client.metadata import EARLIEST, EARLIEST_LOCAL, EARLIEST_PENDING_UPLO
 from wire.client.routing import BROKER_TIMEOUT_MS, CHANGE_TIMEOUT_S, Client, check
 from wire.errors import ErrorCode
 
+GROUP_RESOURCE: Final = 32
 _TOPIC_RESOURCE: Final = 2
 _SET_ON_TOPIC: Final = 1
 """ConfigSource DYNAMIC_TOPIC_CONFIG."""
@@ -213,14 +214,23 @@ async def delete_topic(client: Client, topic: str) -> None:
     check(response.responses[0].error_code, response.responses[0].error_message)
 
 
-async def alter_settings(client: Client, topic: str, changes: Mapping[str, str | None]) -> None:
-    """Set topic settings; a value of None restores the default (IncrementalAlterConfigs)."""
+async def alter_settings(
+    client: Client,
+    target: str,
+    changes: Mapping[str, str | None],
+    kind: int = _TOPIC_RESOURCE,
+    *,
+    validate_only: bool = False,
+) -> None:
+    """Set the settings of a topic or a group; a value of None restores the default (IncrementalAlterConfigs)."""
     configs = [
         {"name": name, "config_operation": _DELETE if value is None else _SET, "value": value}
         for name, value in changes.items()
     ]
-    resource = {"resource_type": _TOPIC_RESOURCE, "resource_name": topic, "configs": configs}
-    response = await client.request(None, ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=[resource])
+    resource = {"resource_type": kind, "resource_name": target, "configs": configs}
+    response = await client.request(
+        None, ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=[resource], validate_only=validate_only
+    )
     check(response.responses[0].error_code, response.responses[0].error_message)
 
 

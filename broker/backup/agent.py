@@ -14,6 +14,7 @@ from broker.backup.operations import Operation
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.peers.backups import CopyRangeRequest, FillRangeRequest, RangeCopied, RestoreShardRequest, Working
 from broker.peers.transactions import Ack
+from broker.queues.share_partition import SharePartition
 from broker.replicas.manager import ReplicaManager
 from broker.snapshots.calls import serve, unavailable
 from broker.snapshots.watches import WatchedRange, Watches, WatchingNode
@@ -91,6 +92,15 @@ class BackupAgent:
         store, now_ms = shard.store, self._scheduler.now_ms()
         by_group: defaultdict[str, dict[PartitionId, Offset]] = defaultdict(dict)
         for one in request.offsets:
+            if one.share_runs is not None:
+                shard.groups.share.ensure(one.group, one.owner)
+                if (one.topic_id, one.partition) not in shard.queues.of(one.group):
+                    shard.queues.reset(
+                        one.group, (one.topic_id, one.partition), SharePartition(one.share_runs)
+                    )
+                continue
+            if one.group in shard.groups.share.groups:
+                raise KafkaError(ErrorCode.group_id_not_found, f"group {one.group!r} is not a consumer group")
             # The old cluster's leader epochs mean nothing here.
             by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata, one.owner)
         # The time until expiry starts again.

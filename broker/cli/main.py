@@ -24,6 +24,7 @@ LAZY_COMMANDS = {
     "config": ("broker.cli.settings", "config"),
     "dump": ("broker.cli.dump.command", "dump"),
     "multi-producer": ("broker.cli.multi_producer_commands", "multi_producer"),
+    "queue": ("broker.cli.admin.queue", "queue"),
     "group": ("broker.cli.admin.group", "group"),
     "restore": ("broker.cli.admin.backup", "restore"),
     "backup": ("broker.cli.admin.backup", "backup"),

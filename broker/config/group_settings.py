@@ -34,12 +34,12 @@ _BY_DURATION: Final = re.compile(
     r"by_duration:(?i:P(?=.)(?:(\d{1,9})D)?(?:T(?=.)(?:(\d{1,9})H)?(?:(\d{1,9})M)?(?:(\d{1,12}(?:\.\d{0,9})?)S)?)?)"
 )
 _UNITS_MS: Final = (86_400_000, 3_600_000, 60_000, 1_000)
-_START: Final = ValueType[str](
+_START: Final[ValueType[str]] = ValueType(
     ConfigType.STRING,
     "latest, earliest, or by_duration: and an ISO 8601 duration such as PT12H",
     lambda text: text if text in _LIST_OFFSETS_TIMESTAMPS or _BY_DURATION.fullmatch(text) else None,
 )
-_TOPIC: Final = ValueType[str](
+_TOPIC: Final[ValueType[str]] = ValueType(
     ConfigType.STRING,
     "a topic name that does not begin with __, or nothing",
     lambda text: text if re.fullmatch(r"(?!__)[a-zA-Z0-9._-]{0,249}", text) else None,
@@ -150,6 +150,12 @@ def validate(values: Mapping[str, str | None], config: BrokerConfig) -> dict[str
                 ErrorCode.invalid_config,
                 f"{heartbeat} ({heartbeat_ms}) must be below {session} ({session_ms})",
             )
+    topic, prefix = checked.get(DEAD_LETTER_TOPIC), config.errors_deadletterqueue_topic_name_prefix
+    if topic and not topic.startswith(prefix):
+        raise KafkaError(
+            ErrorCode.invalid_config,
+            f"{DEAD_LETTER_TOPIC} must begin with {prefix!r} ({DEAD_LETTER_TOPIC}.prefix)",
+        )
     return checked
 
 

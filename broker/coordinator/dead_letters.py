@@ -129,7 +129,7 @@ class DeadLetters:
             )
         self._queues.hold_spans(writer.key, queue, [(offset, offset + 1) for offset, _ in archiving])
         target = topic.id, queue.partition[1] % len(topic.partitions)
-        await services.queue_logs.call(WriteDeadLettersRequest(target, name, batch))
+        await services.queue_logs.call(target, WriteDeadLettersRequest(target, name, batch))
         await result_future(partial(coordinator.end, name, *producer, True, bump=True))
 
     def _archiving(self, queue: Queue, limit: int | None = LETTERS_PER_TRANSACTION) -> Archiving:
@@ -139,10 +139,8 @@ class DeadLetters:
 
     def _topic(self, name: str) -> ReplicatedTopic:
         config, enable = self._services.settings.current, topic_settings.DEAD_LETTERS_ENABLE
-        topic, prefix = self._services.topics.get(name), config.errors_deadletterqueue_topic_name_prefix
-        if not name.startswith(prefix):
-            reason = f"must begin with {prefix!r} (errors.deadletterqueue.topic.name.prefix)"
-        elif topic is None:
+        topic = self._services.topics.get(name)
+        if topic is None:
             reason = f"does not exist; create it with {enable.name}=true"
         elif not enable.of(topic.config, config):
             reason = f"needs the setting {enable.name}=true"
@@ -160,7 +158,7 @@ class DeadLetters:
             longest = self._letter(queue, archiving[-1][0], Status(State.EXHAUSTED, 1 << 15), None)
             room = max_bytes - BATCH_HEADER_SIZE - len(build_batch([longest]))
             request = CopyRecordsRequest(queue.partition, [offset for offset, _ in archiving], room)
-            originals = (await self._services.queue_logs.call(request)).copies
+            originals = (await self._services.queue_logs.call(queue.partition, request)).copies
         letters = [
             self._letter(queue, *one, original) for one, original in zip(archiving, originals, strict=False)
         ]

@@ -126,19 +126,20 @@ class CoordinatorShard:
 
     # Share groups. All but the first method implement `QueueHost`.
 
-    async def refresh_logs(self, queues: Collection[Queue]) -> bool:
-        """Update `Queue.log`, and return whether all leaders have answered."""
+    async def refresh_logs(self, queues: Collection[Queue]) -> set[Queue]:
+        """Update `Queue.log`, and return the queues whose leaders have answered."""
         spans = await self._services.queue_logs.spans(queue.partition for queue in queues)
         for queue in queues:
             if span := spans.get(queue.partition):
                 queue.log = span[0], max(span[1], queue.log[1])
-        return all(queue.partition in spans for queue in queues)
+        return {queue for queue in queues if queue.partition in spans}
 
     def share_settings(self, group_id: str) -> ShareSettings:
         return self.settings.share(group_id)
 
-    def is_exactly_once(self, group_id: str) -> bool:
-        return self.settings.groups.get(group_id, {}).get(EXACTLY_ONCE) == "true"
+    def is_reserved(self, group_id: str) -> bool:
+        own = self.settings.groups.get(group_id)
+        return own is not None and own.get(EXACTLY_ONCE) == "true" and not self._budget.has_group(group_id)
 
     def share_group_owner(self, group_id: str) -> str | None:
         group = self.groups.share.groups.get(group_id)

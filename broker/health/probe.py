@@ -15,6 +15,7 @@ from broker.config.listeners import DEFAULT_LISTENER
 from broker.controller.link import ControllerLink
 from broker.coordinator.manager import ShardManager
 from broker.groups import group_views
+from broker.groups.messages import SHARE_TYPE
 from broker.metadata.cluster_view import METADATA, RangeStatus, on_listener, range_name
 from broker.metadata.node_registry import NodeRecord, NodeRegistry, NodeState
 from broker.monitoring.problems import Finding, Kind
@@ -119,13 +120,18 @@ class Probe:
         headers = sum(len(one.table.by_key) for one in shards.coordinators())
         return headers, sum(one.store.count(keys.PENDING_OFFSETS) for one in shards)
 
+    def has_queues(self) -> bool:
+        return any(shard.queues.groups for shard in self._member.shards)
+
     def consumed_topics(self) -> Iterator[tuple[str, str, dict[int, int]]]:
         """(group, topic, committed offsets by partition) for the consumer groups that this node coordinates.
 
         A topic counts if the group has an offset in it or subscribes to it.
         """
         for shard in list(self._member.shards):
-            for group in [one.group_id for one in group_views.all_groups(shard)]:
+            for group in [
+                one.group_id for one in group_views.all_groups(shard) if one.group_type != SHARE_TYPE
+            ]:
                 described = shard.groups.describe(group)
                 subscribed = group_views.subscribed_topics(described) if described is not None else None
                 topics: dict[str, dict[int, int]] = {

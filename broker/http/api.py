@@ -13,7 +13,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from broker.admin import groups, overview, records, security, seek, tenants, topics, transactions
+from broker.admin import groups, overview, queues, records, security, seek, tenants, topics, transactions
 from broker.admin.scan import Filter, Scanner
 from broker.http.payloads import FULL_BYTES, PREVIEW_BYTES, shown
 from broker.security.audit import REDACTED
@@ -195,6 +195,13 @@ async def _plan_seek(client: Client, request: web.Request) -> object:
     )
 
 
+async def _plan_reset(client: Client, request: web.Request) -> object:
+    query = _query(request, _Seek)
+    return await queues.plan_reset(
+        client, query.name, query.to, _optional(query.topic), _optional(query.partition)
+    )
+
+
 async def _plan_skip(client: Client, request: web.Request) -> object:
     query = _query(request, _Skip)
     at = TopicPartition(query.topic, query.partition)
@@ -264,6 +271,12 @@ ROUTES: Final[dict[tuple[str, str], Operation]] = {
         _Moves, lambda client, body: seek.move_group(client, body.name, body.moves)
     ),
     ("POST", "group/delete"): _with_body(_Named, lambda client, body: groups.delete_group(client, body.name)),
+    ("GET", "queues"): lambda client, _: queues.list_queues(client),
+    ("GET", "queue"): lambda client, request: queues.describe_queue(client, _query(request, _Named).name),
+    ("GET", "queue/reset"): _plan_reset,
+    ("POST", "queue/reset"): _with_body(
+        _Moves, lambda client, body: queues.reset_queue(client, body.name, body.moves)
+    ),
     ("GET", "users"): lambda client, _: security.list_users(client),
     ("POST", "users"): _with_body(
         _Password, lambda client, body: security.set_password(client, body.name, body.password)

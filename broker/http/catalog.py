@@ -8,6 +8,15 @@ MAX_TOPIC_LABELS: Final = 1_000
 MAX_LAG_SERIES: Final = 2_000
 OTHER: Final = "(other)"
 """The label value that sums everything beyond a limit. No topic can have this name."""
+QUEUE_METRICS: Final = {
+    "backlog": "Offsets that a share group has not finished. NaN while a leader does not answer.",
+    "in_flight": "Records that a member has locked, or that an undecided transaction has acknowledged.",
+    "archiving": "Records that wait for their dead letters to be written.",
+    "redeliveries_total": "Deliveries of records after their first.",
+    "dead_letters_total": "Records that went to the dead-letter topic.",
+    "discarded_total": "Records that were rejected or reached the delivery limit without a dead-letter topic.",
+}
+"""Each is a field of `QueuePartition`, and is reported by the group's coordinator."""
 
 
 class Metric(NamedTuple):
@@ -169,6 +178,10 @@ SECTIONS: Final[dict[str, tuple[Metric, ...]]] = {
             ("topic",),
             "High watermark minus last stable offset, summed over the partitions that this node leads.",
         ),
+    ),
+    "Queues": tuple(
+        Metric(f"queue_{name}", "counter" if name.endswith("_total") else "gauge", ("group", "topic"), text)
+        for name, text in QUEUE_METRICS.items()
     ),
     "Transactions": (
         Metric("transaction_commits_total", "counter", (), "Committed transactions."),

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from importlib import metadata as packages
 from itertools import accumulate, islice
 from typing import Any, Final
@@ -17,13 +17,14 @@ from prometheus_client.registry import Collector
 
 from broker.admin.groups import lag_between
 from broker.admin.offsets import list_offsets
-from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER
+from broker.admin.queues import queues_at
+from broker.http.catalog import MAX_LAG_SERIES, MAX_TOPIC_LABELS, METRICS, OTHER, QUEUE_METRICS
 from broker.http.context import HttpContext
 from broker.monitoring.problems import Kind
 from broker.security.visibility import Visibility
 from storage.io.histogram import BOUNDS_S, Histogram
 from txn.ledger import WINDOWS_MS, Resource
-from wire.admin.inspection import DescribeNode, NodeStatus
+from wire.admin.inspection import DescribeNode, NodeStatus, QueueStatus
 from wire.apis import APIS, ApiKey
 from wire.client.metadata import EARLIEST
 from wire.client.routing import Client, Unavailable
@@ -89,7 +90,9 @@ class Exporter:
         """
         status = (await client.private_request(None, ApiKey.SEALOG_INSPECT, DescribeNode())).node
         lag = await self._consumer_lag(client, visibility) if status.controller >= 0 else {}
+        queues = await _own_queues(client) if self._context.monitor.probe.has_queues() else ()
         series = [
+            *_queue_families(queues),
             *self._node(status),
             *self._requests(),
             *self._topics(visibility),
@@ -228,6 +231,26 @@ class Exporter:
             )
             await asyncio.sleep(0)
         return lag
+
+
+async def _own_queues(client: Client) -> Sequence[QueueStatus]:
+    try:
+        async with asyncio.timeout(5):
+            return await queues_at(client, None)
+    except (Unavailable, KafkaError, TimeoutError) as error:
+        log.debug("the state of queues is unknown in this scrape: %r", error)
+        return ()
+
+
+def _queue_families(queues: Sequence[QueueStatus]) -> Families:
+    for name in QUEUE_METRICS:
+        values: defaultdict[Labels, float] = defaultdict(float)
+        for queue in queues:
+            for one in queue.partitions:
+                labels, value = (queue.name, one.topic), getattr(one, name.removesuffix("_total"))
+                has_room = labels in values or len(values) < MAX_LAG_SERIES
+                values[labels if has_room else (OTHER, OTHER)] += math.nan if value is None else value
+        yield f"queue_{name}", values
 
 
 async def _log_bounds(

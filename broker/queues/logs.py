@@ -23,6 +23,7 @@ from broker.replicas.topics import RangeTopics
 from broker.replicas.transactions.participants import RangeParticipants
 from broker.replicas.view import RangesView
 from broker.tiering.reads import RemoteReads
+from raftish.net.envelope import Request
 from raftish.net.rpc import Retry, RpcEndpoint, RpcFailed
 from raftish.tasks import Future, completion, gather, sleep
 from storage.io.clock import Scheduler
@@ -42,7 +43,7 @@ FIELD_BYTES: Final = 10
 """At least what the lengths of a header, or of a key and a value, take in a batch."""
 REMOTE_POLL_MS: Final = 200
 _RETRY: Final = Retry(first_ms=200, max_ms=1_600, max_attempts=5)
-_SPANS_RETRY: Final = Retry(first_ms=200, max_ms=800, max_attempts=3)
+_SPANS_RETRY: Final = Retry(first_ms=200, max_ms=400, max_attempts=3)
 
 
 def batches_of(found: Slice) -> Iterator[tuple[BatchHeader, memoryview]]:
@@ -78,10 +79,10 @@ class LogClient:
         await gather(ask(node, led) for node, led in by_leader.items())
         return found
 
-    async def call(self, request: CopyRecordsRequest | WriteDeadLettersRequest) -> Any:
+    async def call(self, partition: PartitionId, request: Request[Any]) -> Any:
         """Return the leader's response. Raises KafkaError if it refuses or does not answer."""
         try:
-            response = await self._rpc.call(partial(self._leader, request.partition), request, _RETRY)
+            response = await self._rpc.call(partial(self._leader, partition), request, _RETRY)
         except RpcFailed:
             raise KafkaError(ErrorCode.leader_not_available, "a partition's leader does not answer") from None
         if isinstance(response, Refused):

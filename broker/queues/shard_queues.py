@@ -52,8 +52,8 @@ class QueueHost(Protocol):
 
     def share_settings(self, group_id: str) -> ShareSettings: ...
 
-    def is_exactly_once(self, group_id: str) -> bool:
-        """Return that one setting. Every transactional offset commit asks for it."""
+    def is_reserved(self, group_id: str) -> bool:
+        """Return whether no group has this id yet, and its settings are those of an exactly-once share group."""
 
     def share_group_owner(self, group_id: str) -> str | None:
         """Return who is charged for a share group, or None if there is no such group."""
@@ -73,8 +73,8 @@ class Queue:
     group_id: str
     partition: PartitionId
     records: SharePartition
-    log: Span = (0, -1)
-    """The offsets that its leader has last reported. The end is -1 until then."""
+    log: Span = (0, 0)
+    """The offsets that its leader has last reported."""
     leader: int | None = None
     leader_epoch: int = -1
     process: int | None = None
@@ -86,11 +86,6 @@ class Queue:
     """Of the last change that may have finished records outside a transaction."""
     timer: Timer | None = None
     timer_at_ms: int = 0
-
-    @property
-    def backlog(self) -> int:
-        """The offsets of `log` that are not done, or -1 if that is unknown."""
-        return -1 if self.log[1] < 0 else self.records.backlog(self.log)
 
 
 @dataclass(slots=True)
@@ -135,7 +130,7 @@ class ShardQueues:
 
     def takes(self, group_id: str) -> bool:
         """Return whether a transaction's offsets for this group are acknowledgements."""
-        return self._host.share_group_owner(group_id) is not None or self._host.is_exactly_once(group_id)
+        return self._host.share_group_owner(group_id) is not None or self._host.is_reserved(group_id)
 
     # Requests of partition leaders. A response must wait until the returned lsn is durable.
 

@@ -112,6 +112,9 @@ def snapshot_needs(request: snapshots.Request) -> Needs:
 def inspection_needs(request: inspection.Request) -> Needs:
     if isinstance(request, inspection.DescribePartition):
         yield READ, TOPIC, request.topic
+    elif isinstance(request, inspection.DescribeQueues):
+        if request.name is not None:
+            yield DESCRIBE, GROUP, request.name
     else:
         yield DESCRIBE, CLUSTER, CLUSTER_NAME
 
@@ -164,7 +167,8 @@ MULTI_PRODUCER_API: Final = own_api(
     multi_producer_needs,
 )
 INSPECT_API: Final = own_api(
-    "Describe on the cluster, and on each resource to see its name; for one partition, Read on its topic",
+    "Describe on the cluster, and on each resource to see its name; for one partition, Read on its topic; "
+    "for share groups, only Describe on each",
     inspection_needs,
 )
 LAYOUT_API: Final = own_api(

@@ -30,6 +30,7 @@ from broker.peers.snapshots import (
     WatchRequest,
 )
 from broker.peers.transactions import Ack
+from broker.queues.share_partition import SharePartition
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
 from broker.replicas.retention.cleanup import ReplicaCleanup
 from broker.replicas.retention.cleanup_log import ReplicaLog
@@ -50,7 +51,7 @@ LEASE_MS: Final = 30_000
 """A watch ends when the controller has not mentioned it for this long."""
 PAGE_RECORDS: Final = 1_000
 RANGES_PER_ITERATION: Final = 100
-BACKED_UP_PREFIXES: Final = (keys.GROUPS, keys.SINKS)
+BACKED_UP_PREFIXES: Final = (keys.GROUPS, keys.SINKS, keys.SHARE_PARTITIONS)
 
 
 class WatchingNode(Protocol):
@@ -244,6 +245,9 @@ class Watches:
             if key.startswith(keys.SINKS):
                 state.sinks[unquote(key.removeprefix(keys.SINKS))] = record.value
                 continue
+            if key.startswith(keys.SHARE_PARTITIONS):
+                state.offsets.append(self._share_partition(key, record, watch.cut))
+                continue
             if key.startswith(keys.PENDING_OFFSETS):
                 (_, _, txn_seq), group, _, _ = keys.parse_pending_offset(key)
                 is_wanted = groups is None or group in groups
@@ -257,6 +261,19 @@ class Watches:
                 one, at = stored_offset(record.value), keys.parse_partition(key)
                 state.offsets.append(OwnedOffset(group, *at, one.offset, one.metadata, one.owner))
         return state
+
+    def _share_partition(self, key: str, record: Record, cut: Cut) -> OwnedOffset:
+        """Return a share-partition with the acknowledgements of exactly the included transactions."""
+        group, partition = keys.parse_share_partition(key)
+        records = SharePartition(*record.value)
+        for transaction in records.transactions():
+            if transaction[2] in cut.in_doubt:
+                raise unavailable(f"a transaction with acknowledgements of group {group!r} is in doubt")
+            if not cut.excludes(transaction[2], is_resolved=False):
+                records.commit(transaction)
+        (shard,) = self._pauses.serving([self._node.shards.number_of(group)])
+        owner, runs = shard.share_group_owner(group) or "", [run[:3] for run in records.stored()]
+        return OwnedOffset(group, *partition, records.start_offset, "", owner, runs)
 
 
 def _records(store: MetaStore, groups: list[str] | None) -> Iterator[tuple[str, Record]]:

@@ -17,6 +17,8 @@ from examples.demo.plan import Plan
 from examples.demo.run import DemoFailed, Run, free_suffix
 from examples.demo.screen import Screen
 from examples.demo.server import BrokerFailed, Server
+from examples.queue import run as queue_demo
+from examples.queue.worker import Queue
 
 MIN_FLIGHTS = 1_000
 """With fewer flights, the transactions in which the broker is killed would not fill up."""
@@ -51,7 +53,10 @@ def own_server(data: Path | None, keep: bool) -> Iterator[Server]:
 @click.option(
     "--keep", is_flag=True, help="Leave the broker and its console running afterwards, until Ctrl-C."
 )
-def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bool) -> None:
+@click.option(
+    "--queue", is_flag=True, help="Process the flights as jobs of eight workers that share one partition."
+)
+def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bool, queue: bool) -> None:
     """Stream the flights of 2013 through two topics in transactions, and count what comes out."""
     logging.getLogger("kafka").setLevel(logging.CRITICAL + 1)
     # Exit through the cleanup handlers, so that SIGTERM also stops the broker and the workers.
@@ -62,13 +67,14 @@ def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bo
         with contextlib.nullcontext() if bootstrap_server else own_server(data, keep) as server:
             if server is not None and keep:
                 click.echo(f"Watch it in the console: http://{server.admin_address}")
-            holds = stream(server.bootstrap if server is not None else str(bootstrap_server), flights, server)
+            demo = work_queue if queue else stream
+            holds = demo(server.bootstrap if server is not None else str(bootstrap_server), flights, server)
             click.echo(
                 f"{'all checks passed' if holds else 'some checks FAILED'} in {time.monotonic() - started:.0f} s"
             )
             if server is not None and keep:
                 serve_until_interrupted(server)
-    except (DemoFailed, BrokerFailed, FileNotFoundError) as error:
+    except (DemoFailed, queue_demo.QueueFailed, BrokerFailed, FileNotFoundError) as error:
         click.echo(f"the demo could not finish: {error}", err=True)
         sys.exit(1)
     sys.exit(0 if holds else 1)
@@ -85,6 +91,18 @@ def serve_until_interrupted(server: Server) -> None:
         )
         while server.is_running():
             time.sleep(0.2)
+
+
+def work_queue(bootstrap: str, flights: int, server: Server | None) -> bool:
+    def kill_broker() -> None:
+        assert server is not None
+        server.kill()
+        server.start()
+
+    queue = Queue(bootstrap, time.strftime("flight-jobs-%Y%m%d-%H%M%S"))
+    outcome = queue_demo.run(queue, flights, kill_broker if server else None, click.echo)
+    click.echo(f"\n{outcome}")
+    return not (outcome.lost or outcome.duplicates)
 
 
 def stream(bootstrap: str, flights: int, server: Server | None) -> bool:

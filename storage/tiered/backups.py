@@ -87,6 +87,9 @@ class OwnedOffset(GroupOffset, frozen=True):
     def without_owner(self) -> GroupOffset:
         return GroupOffset(self.group, self.topic_id, self.partition, self.offset, self.metadata)
 
+    share_runs: list[list[int]] | None = None
+    """Set for a share group: [first offset, state, delivery count] of each run of records from `offset` on."""
+
 
 class Backup(Struct, frozen=True, kw_only=True):
     """A snapshot of a whole cluster."""

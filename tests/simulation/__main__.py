@@ -63,7 +63,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--plan", type=Path, help="run a plan from a file, in place of seeds")
     parser.add_argument("--no-shrink", action="store_true")
     options = parser.parse_args()
-    if set(options.nodes) == {1} and options.mode not in (None, "safety"):
+    if set(options.nodes) == {1} and options.mode not in (None, "safety", "queues"):
         parser.error(f"--mode {options.mode} needs a cluster")
     return options
 

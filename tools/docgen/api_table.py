@@ -35,6 +35,7 @@ NOTES = {
     "ListTransactions": "The duration filter matches only running transactions.",
     "ConsumerGroupHeartbeat": "KIP-848. Version 1 adds topic patterns.",
     "ConsumerGroupDescribe": "KIP-848 groups only.",
+    "ShareFetch": "See [Queues](../guides/queues.md#differences-from-kafka).",
     "DescribeTopicPartitions": "At most 2,000 partitions per response.",
     "SaslHandshake": "After version 0, the SASL messages follow without a Kafka header.",
     "AlterClientQuotas": "Byte rates and request percentage, for users and client ids.",

@@ -47,7 +47,13 @@ class DescribePartition(_Request, frozen=True, kw_only=True, tag="partition"):
     end: Offset = 0
 
 
-Request = DescribeNode | DescribeTransactions | DescribePartition
+class DescribeQueues(_Request, frozen=True, kw_only=True, tag="queues"):
+    """Ask for the share group `name`, or for all that the node coordinates. The node asks their partitions' leaders."""
+
+    name: Annotated[str, Meta(max_length=32_767)] | None = None
+
+
+Request = DescribeNode | DescribeTransactions | DescribePartition | DescribeQueues
 
 
 class Problem(Struct, frozen=True, kw_only=True):
@@ -175,9 +181,44 @@ class PartitionState(Struct, frozen=True, kw_only=True):
     aborted: tuple[tuple[int, int, int], ...]
 
 
+class QueuePartition(Struct, frozen=True, kw_only=True):
+    """A share group's progress in one partition. The last three fields count since its start was last reset."""
+
+    topic: str
+    partition: int
+    start_offset: int
+    backlog: int | None
+    """The offsets up to the high watermark that are not finished. None if the leader does not answer."""
+    in_flight: int
+    """The records that a member has locked or an undecided transaction has acknowledged."""
+    archiving: int
+    """Those that wait for their dead letters."""
+    redeliveries: int
+    dead_letters: int
+    discarded: int
+    """The records that were rejected or reached the delivery limit without a dead-letter topic."""
+
+
+class QueueStatus(Struct, frozen=True, kw_only=True):
+    """One share group. A text is empty if there is no such thing."""
+
+    name: str
+    members: int
+    exactly_once: bool
+    delivery_count_limit: int
+    lock_duration_ms: int
+    dead_letter_topic: str
+    dead_letter_error: str
+    conflicts: int
+    """The refused acknowledgements of transactions, since the group's coordinator last changed."""
+    last_conflict: str
+    partitions: tuple[QueuePartition, ...]
+
+
 class Response(Answer, frozen=True, kw_only=True):
     """Unless `error` is set, the field that matches the request is."""
 
     node: NodeStatus | None = None
     transactions: Transactions | None = None
     partition: PartitionState | None = None
+    queues: tuple[QueueStatus, ...] = ()

@@ -47,6 +47,7 @@ VERSIONS: Final[Mapping[int, int]] = {
     ApiKey.ALTER_USER_SCRAM_CREDENTIALS: 0,
     ApiKey.DESCRIBE_CLUSTER: 2,
     ApiKey.CONSUMER_GROUP_DESCRIBE: 0,
+    ApiKey.ALTER_SHARE_GROUP_OFFSETS: 0,
 }
 """The version used for each API. Every sealog release serves these, so there is no negotiation.
 

@@ -10,6 +10,7 @@ from broker.api.admin.hidden_names import shown_status, shown_transactions
 from broker.api.context import NodeContext
 from broker.api.data.acknowledged_writes import catch_up_on_transactions
 from broker.api.data.remote_search import search_remote_log
+from broker.api.share.status import describe_queues
 from broker.api.waits import result_of
 from broker.health.probe import nodes_on_listener
 from broker.net.call import Call, Steps, stepwise
@@ -38,6 +39,8 @@ def handle(node: NodeContext, call: Call, request: inspection.Request) -> Steps[
         case inspection.DescribeTransactions():
             found = node.monitor.describe_transactions(request, call.visibility.transactional_id)
             response = inspection.Response(transactions=shown_transactions(found, call.visibility))
+        case inspection.DescribeQueues():
+            response = yield from describe_queues(node, call, request.name)
         case inspection.DescribePartition():
             yield from catch_up_on_transactions(node.topics.get(request.topic), [request.partition])
             try:

@@ -34,15 +34,17 @@ def describe(node: NodeContext, call: Call, request: DescribeShareGroupOffsetsRe
                 {"group_id": group_id, "error_code": shard if group_id else ErrorCode.invalid_group_id}
             )
         else:
-            if queues := list(shard.queues.of(group_id).values()):
-                yield from outcome_of(Task(shard.refresh_logs(queues)))
-            groups.append({"group_id": group_id, "topics": _topics(shard, call, group_id, wanted[group_id])})
+            queues = list(shard.queues.of(group_id).values())
+            current = (yield from outcome_of(Task(shard.refresh_logs(queues)))) if queues else set()
+            groups.append(
+                {"group_id": group_id, "topics": _topics(shard, call, group_id, wanted[group_id], current)}
+            )
         yield 5
     call.answer(groups=groups)
 
 
 def _topics(
-    shard: CoordinatorShard, call: Call, group_id: str, named: Sequence[Any] | None
+    shard: CoordinatorShard, call: Call, group_id: str, named: Sequence[Any] | None, current: set[Queue]
 ) -> Iterator[Fields]:
     queues = shard.queues.of(group_id)
     wanted: Iterable[tuple[str, Iterable[int]]]
@@ -58,19 +60,20 @@ def _topics(
         topic = shard.topics.get(name) if is_visible else None
         code = ErrorCode.none if is_visible else ErrorCode.topic_authorization_failed
         partitions = (
-            _partition(index, queues.get((topic.id, index)) if topic else None, code) for index in indexes
+            _partition(index, queues.get((topic.id, index)) if topic else None, code, current)
+            for index in indexes
         )
         yield {"topic_name": name, "topic_id": topic.id if topic else None, "partitions": partitions}
 
 
-def _partition(index: int, queue: Queue | None, code: ErrorCode) -> Fields:
+def _partition(index: int, queue: Queue | None, code: ErrorCode, current: set[Queue]) -> Fields:
     if queue is None:
         return {"partition_index": index, "start_offset": -1, "lag": -1, "error_code": code}
     return {
         "partition_index": index,
         "start_offset": queue.records.start_offset,
         "leader_epoch": max(queue.leader_epoch, 0),
-        "lag": queue.backlog,
+        "lag": queue.records.backlog(queue.log) if queue in current else -1,
     }
 
 

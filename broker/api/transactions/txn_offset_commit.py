@@ -81,7 +81,7 @@ def _learn_log_ends(node: CoordinatorShard, group_id: str, checked: CheckedOffse
     unsure = [
         queues[at] for at, one in checked.offsets.items() if at in queues and one.offset > queues[at].log[1]
     ]
-    return not unsure or (yield from outcome_of(Task(node.refresh_logs(unsure))))
+    return not unsure or (yield from outcome_of(Task(node.refresh_logs(unsure)))) == set(unsure)
 
 
 def _validate(

@@ -26,6 +26,15 @@ from broker.cli.connect import admin_command
 from wire.client.metadata import TopicPartition
 from wire.client.routing import Client
 
+target_option = click.option(
+    "--to",
+    "target",
+    required=True,
+    metavar="start|end|OFFSET|+N|-N|TIME",
+    help="The log start, the last stable offset, an offset, a shift, or the first record since an ISO 8601 time or an "
+    "age such as 15m.",
+)
+
 
 @click.group()
 def group() -> None:
@@ -94,14 +103,7 @@ def _lag(summary: groups.GroupSummary) -> int | str:
 
 @group.command()
 @click.argument("name")
-@click.option(
-    "--to",
-    "target",
-    required=True,
-    metavar="start|end|OFFSET|+N|-N|TIME",
-    help="The log start, the last stable offset, an offset, a shift, or the first record since an ISO 8601 time or an "
-    "age such as 15m.",
-)
+@target_option
 @click.option("-t", "--topic", "topics", multiple=True, help="Repeatable.  [default: the group's topics]")
 @partitions_option
 @dry_run_option

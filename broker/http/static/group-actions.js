@@ -6,7 +6,7 @@ import { count, plural } from "./format.js";
 import { field, fields, input, previewAction, select, targetFields, targetOf } from "./forms.js";
 import { contents } from "./record.js";
 
-const TARGETS = [
+export const TARGETS = [
   ["start", "The start"], ["end", "The end"], ["time", "A time"], ["offset", "An offset"], ["shift", "A shift from the committed offset"],
 ];
 
@@ -15,16 +15,16 @@ function effect({ current, offset }) {
   return offset > current ? h("span", { class: "warning toned" }, `skips ${count(offset - current)}`) : `reads ${count(current - offset)} again`;
 }
 
-const movesTable = (moves) => table([
+export const movesTable = (moves, position = "Committed") => table([
   ["Topic", (one) => one.topic, "clip"],
   ["Partition", (one) => one.partition, "number"],
-  ["Committed", (one) => count(one.current), "number"],
+  [position, (one) => count(one.current), "number"],
   ["New offset", (one) => h("strong", {}, count(one.offset)), "number"],
   ["Effect", effect],
   ["New lag", (one) => count(one.remaining), "number"],
 ], moves);
 
-const membersNotice = (group) =>
+export const membersNotice = (group) =>
   group.members > 0 && notice("warning", `Stop the consumers first: this group has ${plural(group.members, "member")}.`);
 
 export const resetOffsets = (view, group) => previewAction(view, {
@@ -38,7 +38,7 @@ export const resetOffsets = (view, group) => previewAction(view, {
     targetFields("Move to", TARGETS),
   ],
   plan: (values) => get("group/seek", { name: group.name, to: targetOf(values), topic: values.topic || null, partition: values.partition || null }),
-  show: movesTable,
+  show: (moves) => movesTable(moves),
   async run(moves) {
     await post("group/offsets", { name: group.name, moves });
     return `Moved ${plural(moves.length, "offset")} of ${group.name}.`;

@@ -7,6 +7,7 @@
 import { empty, h, update } from "./dom.js";
 import { groupPage, groupsPage } from "./groups.js";
 import { overviewPage } from "./overview.js";
+import { queuePage, queuesPage } from "./queues.js";
 import { securityPage } from "./security.js";
 import { topicPage, topicsPage } from "./topics.js";
 import { transactionsPage } from "./transactions.js";
@@ -18,6 +19,8 @@ const ROUTES = [
   [/^\/topics\/(?<topic>[^/]+)(\/(?<tab>messages|partitions|consumers|segments|why|settings))?$/, topicPage],
   [/^\/groups$/, groupsPage],
   [/^\/groups\/(?<group>[^/]+)$/, groupPage],
+  [/^\/queues$/, queuesPage],
+  [/^\/queues\/(?<group>[^/]+)$/, queuePage],
   [/^\/transactions$/, transactionsPage],
   [/^\/security(\/(?<tab>users|acls|quotas|tenants))?$/, securityPage],
 ];

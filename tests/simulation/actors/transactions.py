@@ -177,6 +177,14 @@ class Instance:
         member: str = "",
     ) -> None:
         """`offsets`: (start, offset) per partition. Raises Failed, Gone."""
+        await self.add_group(group)
+        for (topic, partition), (start, offset) in offsets.items():
+            self.actor.note(OffsetsSent(self.history_name, number, group, topic, partition, offset, start))
+        await self.commit_offsets(
+            group, {at: (offset, "") for at, (_, offset) in offsets.items()}, generation, member
+        )
+
+    async def add_group(self, group: str) -> None:
         if not self.v2:
             added = await self._again(
                 ApiKey.ADD_OFFSETS_TO_TXN,
@@ -189,8 +197,15 @@ class Instance:
             if added.error_code is not OK:
                 self._failed = True
                 raise Failed(added.error_code)
-        for (topic, partition), (start, offset) in offsets.items():
-            self.actor.note(OffsetsSent(self.history_name, number, group, topic, partition, offset, start))
+
+    async def commit_offsets(
+        self,
+        group: str,
+        offsets: Mapping[tuple[str, int], tuple[int, str]],
+        generation: int = -1,
+        member: str = "",
+    ) -> None:
+        """Send TxnOffsetCommit with (offset, metadata) per partition. Raises Failed, Gone."""
         answer = await self._again(
             ApiKey.TXN_OFFSET_COMMIT,
             5 if self.v2 else 3,
@@ -209,11 +224,11 @@ class Instance:
                             "partition_index": partition,
                             "committed_offset": offset,
                             "committed_leader_epoch": -1,
-                            "committed_metadata": "",
+                            "committed_metadata": metadata,
                         },
                     ),
                 }
-                for (topic, partition), (_, offset) in offsets.items()
+                for (topic, partition), (offset, metadata) in offsets.items()
             ),
         )
         for topic in answer.topics:

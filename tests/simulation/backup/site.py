@@ -33,7 +33,10 @@ class Site(TieredWorld):
     # The command's `Transport`.
 
     async def exchange(self, address: str, frame: bytes) -> bytes:
-        client = self.client()
+        members = self.cluster.members if self.is_cluster else {}
+        client = self.client(
+            next((node for node, one in members.items() if address.startswith(f"{one.advertised[0]}:")), None)
+        )
         received = bytearray()
         client.write = lambda buffers: received.extend(b"".join(buffers))
         client.session.received(frame)

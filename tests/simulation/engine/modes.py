@@ -17,7 +17,14 @@ from tests.simulation.engine.cluster_plan import (
     slowed,
 )
 from tests.simulation.engine.mutants import planted
-from tests.simulation.engine.plan import FOREVER_MS, ActorSpec, Fault, Plan, draw_producer
+from tests.simulation.engine.plan import (
+    FOREVER_MS,
+    ActorSpec,
+    Fault,
+    Plan,
+    draw_producer,
+    with_durable_producers,
+)
 from tests.simulation.engine.simulation import Result, simulate
 
 LASTING_KINDS = (*("cut_off",) * 5, *("hung_disk",) * 3, "down", "down", "pause", "broken_disk", "no_space")
@@ -94,10 +101,41 @@ def draw_long(seed: int, nodes: int) -> Plan:
     )
 
 
+def draw_queues(seed: int, nodes: int) -> Plan:
+    """Return a plan with the faults and operators of `safety`, whose clients use two share groups on one topic."""
+    rng = random.Random(f"{seed}/queues")
+    plan = draw_for(seed, nodes)
+    actors = [
+        ActorSpec("writer", "source", {"topic": "in", **draw_producer(rng), "every_ms": 80}),
+        ActorSpec("layout", "layout", {"topics": ["in", "out"], "every_ms": rng.choice((200, 1_000))}),
+        *(one for one in plan.actors if one.kind in ("membership", "bit rot")),
+    ]
+    for group, workers in ("exact", 3), ("plain", 2):
+        for number in range(workers):
+            options = {
+                "group": group,
+                "exactly_once": group == "exact",
+                "owns": not number,
+                **draw_producer(rng),
+            }
+            actors.append(ActorSpec("queue worker", f"{group}{number}", options))
+    # The run must outlast a lock.
+    stretch = max(1, 2_400 // plan.duration_ms)
+    plan = replace(
+        plan,
+        duration_ms=stretch * plan.duration_ms,
+        faults=tuple(replace(one, at_ms=stretch * one.at_ms) for one in plan.faults),
+        topics={"in": (2, {}), "out": (2, {})},
+        actors=tuple(actors),
+    )
+    return with_durable_producers(plan) if rng.random() < 0.3 else plan
+
+
 MODES: dict[str, Callable[[int, int], Plan]] = {
     "safety": draw_for,
     "liveness": draw_liveness,
     "long": draw_long,
+    "queues": draw_queues,
 }
 SIZES = (1, 3, 5)
 _MIX = {
@@ -110,6 +148,8 @@ _MIX = {
     ("long", 5): 0.5,
 }
 """The weight of each (mode, nodes) among the seeds of a campaign that leaves them open."""
+_QUEUES_MIX = {("queues", 1): 3, ("queues", 3): 6, ("queues", 5): 1}
+"""This mode runs only if it is named."""
 
 
 class Case(NamedTuple):
@@ -123,8 +163,9 @@ class Case(NamedTuple):
     @classmethod
     def draw(cls, seed: int, sizes: Collection[int], mode: str | None, mutant: str | None) -> Case:
         """Let the seed choose the number of nodes among `sizes`, and the mode if that is None."""
-        choices = [one for one in _MIX if mode in (None, one[0]) and one[1] in sizes]
-        ((mode, nodes),) = random.Random(f"{seed}/mode").choices(choices, [_MIX[one] for one in choices])
+        mix = _QUEUES_MIX if mode == "queues" else _MIX
+        choices = [one for one in mix if mode in (None, one[0]) and one[1] in sizes]
+        ((mode, nodes),) = random.Random(f"{seed}/mode").choices(choices, [mix[one] for one in choices])
         return cls(seed, nodes, mode, mutant)
 
     @property

@@ -13,7 +13,7 @@ ENDLESS_TIMEOUT_MS = 2_000_000_000
 """A transaction timeout that no run reaches, whatever its clocks do."""
 FOREVER_MS = 1_000_000_000
 """The duration of a fault that lasts until the liveness check is over."""
-TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sink")
+TRANSACTIONAL_ACTORS = ("writer", "ledger", "loop", "member", "new member", "sink", "queue worker")
 
 
 @dataclass(frozen=True, slots=True)

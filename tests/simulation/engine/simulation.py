@@ -18,6 +18,7 @@ from tests.simulation.actors.groups import ExactlyOnce, GroupMember
 from tests.simulation.actors.operators import Maintenance, MembershipAdmin
 from tests.simulation.actors.producers import Idempotent, Plain
 from tests.simulation.actors.progress import ProgressCheck, StrandedCommit
+from tests.simulation.actors.queues import QueueWorker
 from tests.simulation.actors.readers import OffsetLister, Reader
 from tests.simulation.actors.snapshots import SnapshotTaker
 from tests.simulation.actors.transactions import Writer
@@ -44,6 +45,7 @@ ACTORS: dict[str, type[Actor]] = {
     "member": GroupMember,
     "new member": NewMember,
     "sink": GroupSink,
+    "queue worker": QueueWorker,
     "layout": LayoutAdmin,
     "truncator": Truncator,
     "topics": TopicAdmin,
@@ -141,9 +143,11 @@ class Run:
             stranded = StrandedCommit(world, "stranded", {})
             if not self._completes(stranded, stranded.open(), "a transaction cannot begin"):
                 return False
-        for spec in self.plan.actors:
-            actor = ACTORS[spec.kind](world, spec.name, spec.options)
-            tasks.append((spec.name, actor.process.spawn(actor.run())))
+        actors = [ACTORS[spec.kind](world, spec.name, spec.options) for spec in self.plan.actors]
+        workers = [actor for actor in actors if isinstance(actor, QueueWorker)]
+        if not all(self._completes(one, one.prepare(), "a queue cannot be set up") for one in workers):
+            return False
+        tasks += [(actor.name, actor.process.spawn(actor.run())) for actor in actors]
         self.nemesis.begin()
         end_ms = world.loop.time_ms + self.plan.duration_ms
         world.driver.call_later(self.plan.duration_ms, lambda: None)
@@ -171,7 +175,7 @@ class Run:
         done = world.run_until(all_are_done, max_ms=120_000, what="clients that never came to an end")
         if not done:
             world.faults_found.append(str([name for name, task in tasks if not task.done]))
-        return done
+        return done and all(self._completes(one, one.finish(), "a queue cannot be read") for one in workers)
 
     def makes_progress(self) -> bool:
         """Heal only a majority of the nodes, and require that the cluster works, as TigerBeetle's simulator does."""

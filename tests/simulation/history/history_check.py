@@ -27,6 +27,7 @@ from collections.abc import Iterable
 from tests.simulation.history.cycles import ListTransaction, check_lists
 from tests.simulation.history.history import History, at_or_after
 from tests.simulation.history.history_events import Event, Partition, Sent
+from tests.simulation.history.queues import check_queues
 from tests.simulation.history.snapshots import check_snapshots
 from tests.simulation.history.timely import check_timely
 from tests.simulation.history.violations import (
@@ -67,6 +68,7 @@ def check(events: Iterable[Event], *, markerless: bool = False, replicated: bool
             responses may lag, as may the high watermark at a deposed leader, but must never be ahead.
             See docs/design.md, "Reads".
     """
+    events = list(events)
     history = History(events)
     found: list[Violation] = []
     _check_transactions(history, found)
@@ -79,6 +81,7 @@ def check(events: Iterable[Event], *, markerless: bool = False, replicated: bool
     check_timely(history, found, replicated=replicated)
     check_keys(history, found)
     found += check_snapshots(history)
+    found += check_queues(events, history)
     return found
 
 

@@ -252,6 +252,47 @@ class FinalOffset:
     error: str | None = None
 
 
+@dataclass(frozen=True, slots=True)
+class Delivered:
+    """A member of a `read_committed` share group has acquired a job."""
+
+    group: str
+    value: str
+    begun: int
+    superseded: bool
+    """The group's shard may have had a deposed leader when the fetch began (Q5)."""
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """A transaction's acknowledgement of these jobs was answered."""
+
+    producer: str
+    txn: int
+    group: str
+    values: tuple[str, ...]
+    is_conflict: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Accepted:
+    """An ordinary acceptance of these jobs has succeeded, in a group without transactions."""
+
+    group: str
+    values: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Drained:
+    """A share group's state after its last worker has finished. A history has at most one exactly-once group."""
+
+    group: str
+    exactly_once: bool
+    starts: Mapping[Partition, int]
+    backlog: int
+    dead_letters: tuple[str, ...]
+
+
 ClientEvent = (
     Begun
     | Refused
@@ -272,4 +313,5 @@ ClientEvent = (
     | Deleted
     | Compacted
 )
-Event = ClientEvent | ShardHadLoss | StoppedWaiting | FinalRead | FinalEnds | FinalOffset
+QueueEvent = Delivered | Listed | Accepted | Drained
+Event = ClientEvent | QueueEvent | ShardHadLoss | StoppedWaiting | FinalRead | FinalEnds | FinalOffset

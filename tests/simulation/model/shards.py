@@ -188,7 +188,7 @@ class QueueHost(Constant):
     def __init__(self, is_queue: bool) -> None:
         self.label = is_queue
 
-    def is_exactly_once(self, _: str) -> bool:
+    def is_reserved(self, _: str) -> bool:
         return self.label
 
     def share_settings(self, _: str) -> ShareSettings:

@@ -21,7 +21,7 @@ from tests.simulation.model.machines import Local, Machines, Move
 from tests.simulation.model.oracle import EXCUSED, LOSS, Fact, History, Violation
 from tests.simulation.model.process import Delay, Input, Response
 from tests.simulation.model.ranges import RangeLeader, Snapshot, children
-from tests.simulation.model.shards import COORDINATOR, GROUP, ShardLeader, Stored
+from tests.simulation.model.shards import COORDINATOR, GROUP, ShardLeader, Stored, with_one_job
 from txn import keys
 
 
@@ -99,7 +99,9 @@ class World:
         makers = {script.name: partial(Client, script) for script in scenario.clients}
         for group in (COORDINATOR, self._offsets):
             has_offsets = scenario.group_shard is not None and group == self._offsets
-            makers[group] = partial(ShardLeader, group, has_offsets, 1, 0, Stored(), layout)
+            is_queue = has_offsets and any(script.is_worker for script in scenario.clients)
+            stored = with_one_job(scenario.group_shard) if is_queue else Stored()
+            makers[group] = partial(ShardLeader, group, has_offsets, 1, 0, stored, layout)
         for group, record in layout.ranges.items():
             makers[group] = partial(RangeLeader, group, record, 1, 0, Snapshot())
         state = State((None,) * len(self._slots), _NOTHING, _NOTHING, History(_NOTHING), 0)

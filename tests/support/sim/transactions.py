@@ -78,13 +78,14 @@ class Caller:
         generation: int = -1,
         member: str = "",
         instance: str | None = None,
+        metadata: str = "",
     ) -> int:
         """Send TxnOffsetCommit without waiting. Returns the correlation id."""
         part = {
             "partition_index": partition,
             "committed_offset": offset,
             "committed_leader_epoch": -1,
-            "committed_metadata": "",
+            "committed_metadata": metadata,
         }
         fields = self._identity() | {
             "group_id": group,

@@ -36,6 +36,7 @@ IN_TESTS_TIERED = "tiered"
 """This figure stops its Spark session, so tests/system/tiered/ tests it in a process of its own."""
 
 SLOW = {
+    "queue",
     "pipeline",
     "growth",
     "latency",

@@ -217,7 +217,7 @@ _API_VERSIONS = (
     ),
     *(
         Difference(
-            reason="Features that sealog does not have: share groups, Streams groups and KRaft.",
+            reason="Features that sealog does not have: Streams groups and KRaft.",
             api="api_versions",
             field=field,
             kafka=ANY,

@@ -78,6 +78,7 @@ class Normaliser:
             "transaction_start_time": _a_moment,
             # Error messages are free text and differ. Their error codes are compared.
             "error_message": lambda *_: "<text>",
+            "acknowledge_error_message": lambda *_: "<text>",
             "batch_index_error_message": lambda *_: "<text>",
             "documentation": lambda value, _: value and "<text>",
             # The features epoch depends on each server's own history.

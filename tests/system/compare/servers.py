@@ -34,6 +34,8 @@ KAFKA_SETTINGS = {
     # Compute a new target assignment within the heartbeat, as sealog does for small groups.
     "group.consumer.assignment.interval.ms": "0",
     "group.consumer.assignor.offload.enable": "false",
+    "group.share.assignment.interval.ms": "0",
+    "group.share.assignor.offload.enable": "false",
     # On a loaded machine the node must not lose its own session: its partitions would get other leader epochs.
     "broker.session.timeout.ms": "30000",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import contextmanager
 from unittest.mock import patch
 
 from broker.queues.shard_queues import ShardQueues
@@ -18,11 +19,23 @@ def votes_yes_after_a_conflict():
     return patch.object(ShardQueues, "is_vetoed", lambda *_: False)
 
 
+@contextmanager
 def delivers_pending_records():
     """A record that is pending in a transaction is delivered again (violates Q2)."""
-    return patch.object(
-        Status, "is_available", property(lambda one: one.state is State.OPEN and not one.lock)
-    )
+    acquire = SharePartition.acquire
+
+    def acquire_pending(records, *arguments, **options):
+        pending = [run for run in records.runs() if run[2].transaction]
+        acquire(records, *arguments, **options)
+        for first, end, before in pending:
+            for start, stop, status in records.runs((first, end)):
+                records._set(start, stop, status._replace(transaction=before.transaction))
+
+    with (
+        patch.object(Status, "is_available", property(lambda one: one.state is State.OPEN and not one.lock)),
+        patch.object(SharePartition, "acquire", acquire_pending),
+    ):
+        yield
 
 
 def commit_releases_records():

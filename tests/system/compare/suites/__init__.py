@@ -10,6 +10,7 @@ from tests.system.compare.suites import (  # noqa: F401
     records,
     security,
     settings,
+    share_groups,
     transactional_writes,
     transactions,
     transactions_described,

@@ -155,7 +155,7 @@ def coordinators(side: Side, version: int) -> None:
     for kind in (0, 1, 2, 7, -1):
         for name in (side.name("group"), ""):
             if kind == 2 and version >= KEYED:
-                continue  # sealog does not support share groups
+                continue  # only Kafka's brokers look for share coordinators
             side.call("find_coordinator", version, key=name, key_type=kind, coordinator_keys=[name])
     if version >= KEYED:
         side.call("find_coordinator", version, key_type=0, coordinator_keys=[])
