@@ -187,6 +187,11 @@ def veto(key: TxnKey) -> str:
     return VETOES + _TXN % key
 
 
+def last_veto(key: TxnKey) -> str:
+    """Return the key of the highest txn_seq of this transaction's coordinator shard that got a veto as its vote."""
+    return f"/last-veto/{shard_of_seq(key[2]):04d}"
+
+
 def share_partition(group_id: str, topic_id: UUID, partition: int) -> str:
     return f"{SHARE_PARTITIONS}{quote(group_id, safe='')}/{topic_id.hex}/{partition:010d}"
 

@@ -185,10 +185,14 @@ class PendingOffsets:
     # fault point: pending-offsets.prepare
     def prepare(self, transactions: list[TxnKey], done: Written, /) -> None:
         # A vote of an earlier term is replaced only if the transaction has joined again since, which voids it.
-        is_vetoed = self._acknowledgements.is_vetoed
-        votes = {key: (self._term, VETO if is_vetoed(key) else self.loss_term()) for key in transactions}
+        votes = {
+            key: (self._term, VETO if self._is_vetoed(key) else self.loss_term()) for key in transactions
+        }
         paths = {key: keys.vote(key) for key in transactions}
         try:
+            for key in transactions:
+                if votes[key][1] == VETO and key[2] > self._last_veto(key):
+                    self._store.apply([Put(keys.last_veto(key), key[2])], lazily=True)
             lsn = self._store.apply([Put(path, list(votes[key])) for key, path in paths.items()]).lsn
         except StoreFailed as failure:
             self._scheduler.call_soon(done, failure)
@@ -250,6 +254,17 @@ class PendingOffsets:
         return self._closed.union(self._by_transaction, self._acknowledgements.transactions())
 
     # Internals.
+
+    def _is_vetoed(self, key: TxnKey) -> bool:
+        if key in self._acknowledgements.transactions():
+            return self._acknowledgements.is_vetoed(key)
+        # The abort deletes a veto, but a deposed coordinator may repeat its Prepare, and would commit on a yes (T4).
+        return key not in self._by_transaction and key[2] <= self._last_veto(key)
+
+    # fault point: pending-offsets.last-veto
+    def _last_veto(self, key: TxnKey) -> int:
+        record = self._store.get(keys.last_veto(key))
+        return 0 if record is None else int(record.value)
 
     def _apply(self, ops: list[Op], dropped: list[_Held], *, lazily: bool) -> int:
         """Write or delete committed offsets, and delete pending ones. Returns the lsn."""

@@ -20,7 +20,8 @@ def parse(metadata: str, offset: int) -> list[Span]:
     if not metadata.startswith(PREFIX):
         raise ValueError(f"the metadata {metadata[:40]!r} is not a list of offsets such as 'ack:3,5-9'")
     listed = []
-    for item in metadata.removeprefix(PREFIX).split(","):
+    # confluent-kafka sends the terminator of its C string too.
+    for item in metadata.removeprefix(PREFIX).removesuffix("\0").split(","):
         match = _ITEM.fullmatch(item)
         if match is None or int(match[1]) > int(match[2] or match[1]):
             raise ValueError(f"{item[:40]!r} is neither an offset nor an ascending range of offsets")

@@ -12,13 +12,13 @@ from pathlib import Path
 
 import click
 
+from examples.demo import queue_run
 from examples.demo.flights import FLIGHTS_IN_FILE, data_file
 from examples.demo.plan import Plan
+from examples.demo.queue_worker import Queue
 from examples.demo.run import DemoFailed, Run, free_suffix
 from examples.demo.screen import Screen
 from examples.demo.server import BrokerFailed, Server
-from examples.queue import run as queue_demo
-from examples.queue.worker import Queue
 
 MIN_FLIGHTS = 1_000
 """With fewer flights, the transactions in which the broker is killed would not fill up."""
@@ -74,7 +74,7 @@ def main(bootstrap_server: str | None, data: Path | None, flights: int, keep: bo
             )
             if server is not None and keep:
                 serve_until_interrupted(server)
-    except (DemoFailed, queue_demo.QueueFailed, BrokerFailed, FileNotFoundError) as error:
+    except (DemoFailed, queue_run.QueueFailed, BrokerFailed, FileNotFoundError) as error:
         click.echo(f"the demo could not finish: {error}", err=True)
         sys.exit(1)
     sys.exit(0 if holds else 1)
@@ -100,7 +100,7 @@ def work_queue(bootstrap: str, flights: int, server: Server | None) -> bool:
         server.start()
 
     queue = Queue(bootstrap, time.strftime("flight-jobs-%Y%m%d-%H%M%S"))
-    outcome = queue_demo.run(queue, flights, kill_broker if server else None, click.echo)
+    outcome = queue_run.run(queue, flights, kill_broker if server else None, click.echo)
     click.echo(f"\n{outcome}")
     return not (outcome.lost or outcome.duplicates)
 

@@ -7,13 +7,13 @@ from typing import Any
 import pytest
 
 from broker.config.broker_config import Limits
-from broker.config.group_settings import HEARTBEAT_INTERVAL, SESSION_TIMEOUT
 from tests.support.sim.deployment import Deployment
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 FROM_DEFAULT, FROM_GROUP = 5, 8
+SESSION_TIMEOUT, HEARTBEAT_INTERVAL = "consumer.session.timeout.ms", "consumer.heartbeat.interval.ms"
 SHORT = {SESSION_TIMEOUT: "2000", HEARTBEAT_INTERVAL: "100"}
 
 

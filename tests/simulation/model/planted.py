@@ -197,6 +197,7 @@ PLANTED = [
     Planted("commit-releases", queue_mutants.commit_releases_records, "queue-abort-v2", "Q3"),
     Planted("abort-acknowledges", queue_mutants.abort_acknowledges_records, "queue-abort-v2", "Q4"),
     # Bugs that the model checker has found.
+    Planted("forgotten-veto", queue_mutants.forgets_its_vetoes, "queue-loss-v2", "T1"),
     Planted(
         "decision-deleted-early",
         deletes_the_decision_before_the_winners_are_recorded,

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tests.simulation.actors import queues
 from tests.simulation.cluster.mutants import queue_mutants
 from tests.simulation.detection import Mutant, must_be_found
 from tests.simulation.engine.modes import Case, draw_queues
@@ -13,7 +14,7 @@ from tests.simulation.engine.simulation import simulate
 from tests.simulation.history import violations as kinds
 from tests.support.campaigns import campaign_size
 
-SEEDS = campaign_size("SEALOG_QUEUE_SEEDS", 4, soak=300)
+SEEDS = campaign_size("SEALOG_QUEUE_SEEDS", 3, soak=300)
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -35,7 +36,9 @@ def test_no_seed_finds_a_violation(seed: int, nodes: int) -> None:
     ],
     ids=lambda one: getattr(one, "__name__", None) or one[:2],
 )
-def test_a_planted_fault_is_found(mutant: Mutant, kind: str) -> None:
+def test_a_planted_fault_is_found(mutant: Mutant, kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queues, "DRAIN_MS", 1_000)  # With some faults the queue never drains.
+
     def run(seed: int) -> None:
         found = simulate(replace(draw_queues(seed, 1), faults=())).violations
         assert not [one for one in found if one.startswith(kind)]

@@ -122,7 +122,7 @@ def test_q6_bad_lists_are_conflicts(scene: Scene) -> None:
         assert worker.send_offset(offset, metadata) is CONFLICT
         assert worker.end() is ErrorCode.transaction_abortable
         assert worker.end(commit=False) is OK
-    assert worker.send_offset(4, "ack:3,0-1,1") is worker.end() is OK
+    assert worker.send_offset(4, "ack:3,0-1,1\0") is worker.end() is OK
     assert scene.progress() == (2, 1)
 
 

@@ -143,7 +143,13 @@ def populated(nodes: int, partitions: int = PARTITIONS) -> Deployment:
 
 
 shared = cache(populated)
-DESTRUCTIVE = {ApiKey.DELETE_TOPICS, ApiKey.DELETE_GROUPS, ApiKey.OFFSET_DELETE, ApiKey.DELETE_RECORDS}
+DESTRUCTIVE = {
+    ApiKey.DELETE_TOPICS,
+    ApiKey.DELETE_GROUPS,
+    ApiKey.OFFSET_DELETE,
+    ApiKey.DELETE_RECORDS,
+    ApiKey.DELETE_SHARE_GROUP_OFFSETS,
+}
 VALUES = {
     "acks": -1,
     "records": batch([b"v"]),

@@ -185,6 +185,21 @@ def test_an_avro_record_is_found_by_its_key_and_a_group_is_moved(
     assert "billing" not in [one["name"] for one in site.api("groups")]
 
 
+def test_a_queue_is_watched_reset_and_deleted(site: Site, page: Page) -> None:
+    topic = site.new_topic()
+    site.write(site.producer(), topic, [b"a", b"b", b"c"], 0)
+    assert site.cli("queue", "create", "mailers", "-t", topic, "--dead-letters", "dlq.mail").exit_code == 0
+    backlog = f'sealog_queue_backlog{{group="mailers",topic="{topic}"}}'
+    assert site.metric(backlog) == 3
+    page.goto(f"{site.url}/#/queues")
+    page.get_by_role("link", name="mailers").click()
+    expect(page.locator("main")).to_contain_text("After 5 deliveries it goes to dlq.mail.")
+    submit(page, "Reset start", {"kind": "offset", "target": "2"}, preview="skips 2")
+    assert site.metric(backlog) == 1
+    submit(page, "Delete queue")
+    expect(page.locator("main")).to_contain_text("No queues yet")
+
+
 def test_a_search_is_stopped_and_continued(site: Site, page: Page) -> None:
     topic = site.new_topic(2)
     for partition in range(2):

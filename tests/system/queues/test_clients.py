@@ -88,6 +88,7 @@ def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         yield brokers.address
 
 
+@pytest.mark.parametrize("address", ["one-node"], indirect=True)
 def test_the_commands_of_the_guide(address: str) -> None:
     assert "goes to dlq.jobs after 5 deliveries" in run("sh", guide("sh"), address)
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from examples.queue.run import DELIVERY_LIMIT, Outcome, run
-from examples.queue.worker import Queue
+from examples.demo.queue_run import DELIVERY_LIMIT, Outcome, run
+from examples.demo.queue_worker import Queue
 from tests.support.broker_process import CHECKOUT
 from tests.support.campaigns import sized
 from tests.support.jvm.kafka_process import KafkaProcess

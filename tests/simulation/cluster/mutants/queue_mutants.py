@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from broker.queues.shard_queues import ShardQueues
 from broker.queues.share_partition import SharePartition, State, Status
+from tests.support.fault_points import fault_point
 
 
 def finds_no_conflicts():
@@ -40,9 +41,22 @@ def delivers_pending_records():
 
 def commit_releases_records():
     """A commit makes its pending records available again (violates Q3)."""
-    return patch.object(ShardQueues, "commit", ShardQueues.abort)
+    commit = SharePartition.commit
+
+    def release(records, transaction):
+        for first, end, status in records.runs():
+            if status.transaction == transaction and not status.is_archiving:
+                records._set(first, end, status._replace(transaction=None))
+        commit(records, transaction)
+
+    return patch.object(SharePartition, "commit", release)
 
 
 def abort_acknowledges_records():
     """An abort acknowledges its pending records (violates Q4)."""
     return patch.object(SharePartition, "abort", lambda records, transaction, _: records.commit(transaction))
+
+
+def forgets_its_vetoes():
+    """A Prepare that follows the abort of a vetoed transaction gets a yes."""
+    return patch.object(*fault_point("pending-offsets.last-veto"), lambda *_: 0)

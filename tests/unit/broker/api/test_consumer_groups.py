@@ -382,6 +382,7 @@ def test_group_version_feature_is_finalized(world: SimNode) -> None:
     answer = world.client().ask(ApiKey.API_VERSIONS, 3, client_software_name="x", client_software_version="1")
     assert {each.name: each.max_version_level for each in answer.finalized_features} == {
         "group.version": 1,
+        "share.version": 2,
         "transaction.version": 2,
     }
     assert world.client().ask(ApiKey.API_VERSIONS, 2).error_code is ErrorCode.none

@@ -1,4 +1,4 @@
-"""Fills a queue, supervises and disturbs its workers, and counts their results."""
+"""`./run demo --queue`: fills a queue, supervises and disturbs its workers, and counts their results."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from confluent_kafka.cimpl import NewTopic
 
 from examples.demo.flights import encode, read_flights
-from examples.queue.worker import FENCED, Queue, work
+from examples.demo.queue_worker import FENCED, Queue, work
 
 WORKERS = 8
 LOCK_S = 2
