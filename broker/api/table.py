@@ -367,7 +367,10 @@ API_TABLE: Final[Mapping[int, Api]] = {
         share_offsets.delete,
         audited(
             in_group(DELETE),
-            need_on_each(READ, TOPIC, named_items("topics", "responses", "topic_name", "topic_name")),
+            coordinator_checks.offset_delete(
+                need_on_each(READ, TOPIC, named_items("topics", "responses", "topic_name", "topic_name")),
+                "responses",
+            ),
         ),
         runs_on=OF_GROUP,
     ),

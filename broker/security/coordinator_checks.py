@@ -109,13 +109,15 @@ def _offset_fetch_of_groups(screening: Screening) -> Work | None:
     return need_on_each(Operation.DESCRIBE, GROUP, groups).apply(screening)
 
 
-def offset_delete(topics: Check) -> Check:
+def offset_delete(topics: Check, field: str = "topics") -> Check:
     """As in Kafka, an error of the group replaces the results of its topics, even if all of them are refused."""
 
     def apply(screening: Screening) -> Work:
         yield from topics.apply(screening) or ()
         screening.response = None
-        screening.amend(lambda response: replace(response, topics=()) if response.error_code else response)
+        screening.amend(
+            lambda response: replace(response, **{field: ()}) if response.error_code else response
+        )
 
     return Check(topics.text, apply)
 

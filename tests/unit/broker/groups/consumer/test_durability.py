@@ -247,7 +247,7 @@ def change(part: Any, *path: Any, to: Any) -> None:
 BAD: dict[str, Any] = {
     "no state": lambda s: setattr(s, "state", None),
     "an unknown version": lambda s: change(s.state, "version", to=99),
-    "an unknown kind": lambda s: change(s.state, "kind", to="share"),
+    "an unknown kind": lambda s: change(s.state, "kind", to="streams"),
     "a member too few": lambda s: s.members.pop("anna"),
     "an assignment too few": lambda s: s.assignments.pop("anna"),
     "a member for another": lambda s: s.members.update(carl=s.members.pop("anna")),
