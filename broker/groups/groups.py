@@ -265,8 +265,6 @@ class Groups:
 
     def validate_offset_fetch(self, group_id: str, member_id: str | None, member_epoch: int) -> ErrorCode:
         """Check that a client may fetch the group's offsets. Only KIP-848 groups validate the member."""
-        if group_id in self.share.groups:
-            return ErrorCode.group_id_not_found
         group = self._consumer.groups.get(group_id)
         return ErrorCode.none if group is None else queries.check_fetch(group, member_id, member_epoch)
 

@@ -355,7 +355,38 @@ _CONSUMER_GROUPS = (
     ),
 )
 
+_SHARE_GROUPS = (
+    *(
+        Difference(
+            reason="A topic is assigned at once. Kafka first initialises its state, and needs another epoch for that.",
+            api="share_group_describe",
+            field=field,
+            kafka=3,
+            sealog=2,
+        )
+        for field in ("group_epoch", "assignment_epoch", "member_epoch")
+    ),
+    Difference(
+        reason="Acknowledging a finished record succeeds, because a transaction may have finished it. In Kafka it "
+        "succeeds only below the start offset.",
+        api="share_acknowledge",
+        field="partitions.error_code",
+        kafka="invalid_record_state",
+        sealog="none",
+        case="share_acknowledgements-.*",
+    ),
+    Difference(
+        reason="An offset that is not known to be delivered may have been acquired before a coordinator failover.",
+        api="share_acknowledge",
+        field="partitions.error_code",
+        kafka="invalid_request",
+        sealog="invalid_record_state",
+        case="share_acknowledgements-.*",
+    ),
+)
+
 DIFFERENCES: tuple[Difference, ...] = (
+    *_SHARE_GROUPS,
     *_PRODUCE,
     *_TRANSACTIONS,
     *_LIST_OFFSETS,

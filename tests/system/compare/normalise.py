@@ -123,6 +123,9 @@ class Normaliser:
             rule = self._rules.get(name)
             if name == "offset" and step.api in ("list_offsets", "delete_records"):
                 rule = self._an_offset
+            if name == "leader_epoch" and each == 0 and "share" in step.api:
+                # These APIs send 0 for no epoch, which in Kafka cannot be told from a topic's first.
+                each = self._side.epochs.get(place.topic, [0])[0]
             if name == "partitions" and step.api == "describe_transactions":
                 each = sorted(each)  # Kafka keeps these in a set
             if name == "records" and isinstance(each, bytes):

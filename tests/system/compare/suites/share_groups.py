@@ -190,7 +190,8 @@ def share_offsets(side: Side, version: int) -> None:
     show(topic, name=absent)
     session = Session(side, 2, topic)
     session.fetch(max_records=3)
-    session.acknowledge({0: ACCEPT, 1: RELEASE, 2: ACCEPT})
+    session.acknowledge({0: ACCEPT})
+    session.acknowledge({1: RELEASE, 2: ACCEPT})  # Kafka stores a new start offset only with the next change.
     show(topic, absent)
     alter(topic)
     delete(topic)
