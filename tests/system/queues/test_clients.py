@@ -56,6 +56,7 @@ class Queue:
         for number, job in enumerate(JOBS):
             producer.produce(name, job, partition=number % 3)
         assert not producer.flush(TIMEOUT_S)
+        producer.close()
         self._sealog(
             f"queue create {name} -t {name} --dead-letters dlq.{name}"
             + " --at-least-once" * (not exactly_once)
@@ -190,6 +191,9 @@ def test_franz_go_releases_and_accepts(address: str) -> None:
     assert not queue.status().members
 
 
+@pytest.mark.parametrize(
+    "address", [pytest.param("one-node", marks=pytest.mark.soak), "three-nodes"], indirect=True
+)
 def test_kafka_share_groups_sh(address: str) -> None:
     queue, tools = Queue(address, "tool", exactly_once=False), KafkaTools(address)
 
