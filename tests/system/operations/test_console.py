@@ -189,7 +189,7 @@ def test_a_queue_is_watched_reset_and_deleted(site: Site, page: Page) -> None:
     topic = site.new_topic()
     site.write(site.producer(), topic, [b"a", b"b", b"c"], 0)
     assert site.cli("queue", "create", "mailers", "-t", topic, "--dead-letters", "dlq.mail").exit_code == 0
-    backlog = f'sealog_queue_backlog{{group="mailers",topic="{topic}"}}'
+    backlog = f"sealog_queue_backlog{{group=mailers,topic={topic}}}"
     assert site.metric(backlog) == 3
     page.goto(f"{site.url}/#/queues")
     page.get_by_role("link", name="mailers").click()

@@ -13,7 +13,7 @@ from tests.support.broker_process import CHECKOUT
 from tests.support.campaigns import sized
 from tests.support.jvm.kafka_process import KafkaProcess
 from tests.support.raw.kafka import RawKafka
-from tests.system.cluster.harness.brokers import Brokers
+from tests.system.cluster.harness.brokers import STABLE_LEADERS, Brokers
 
 JOBS = sized(20_000, soak=100_000)
 
@@ -45,7 +45,9 @@ def test_each_job_has_one_result_on_three_nodes(tmp_path: Path, mode: str) -> No
         cluster.kill(node)
         cluster.launch(node)
 
-    with Brokers(tmp_path) as cluster:
+    cluster = Brokers(tmp_path)
+    cluster.config = STABLE_LEADERS
+    with cluster:
         outcome = run(Queue(cluster.bootstrap, "jobs", mode), JOBS, kill_node, print)
     print(outcome)
     assert (outcome.lost, outcome.duplicates, victims) == (0, 0, [])
