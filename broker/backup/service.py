@@ -295,7 +295,7 @@ class _Creation:
                 snapshot = await snapshots.for_backup(SNAPSHOT_TIMEOUT_MS)
             except KafkaError as error:
                 message = (
-                    f"no backup was made, because a backup needs every topic and {error.message}. "
+                    f"no backup was made, because it needs a snapshot of every topic: {error.message}. "
                     'Earlier backups are still valid; see the runbook, "backup_failed"'
                 )
                 raise KafkaError(ErrorCode.kafka_storage_error, message) from None

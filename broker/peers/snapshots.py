@@ -61,6 +61,8 @@ class PauseRequest(Request[Paused | Refused], frozen=True, tag=121):
 
     pause: int
     shards: list[int]
+    is_long: bool = False
+    """The pause expires after `LONG_PAUSE_MS` instead of `MAX_PAUSE_MS`."""
 
 
 class CaptureRequest(Request[Ack | Refused], frozen=True, tag=123):

@@ -25,12 +25,17 @@ from wire.errors import KafkaError
 
 MAX_PAUSE_MS: Final = 500
 """A node resumes its shards by itself after this time, and the attempt fails."""
+LONG_PAUSE_MS: Final = 2_000
+"""The same for a backup's later attempts. A cluster that is too slow for `MAX_PAUSE_MS` would never be backed up."""
 REST_FACTOR: Final = 9
 """A pause is followed by this many times its length without one, so commits wait for at most a tenth of the time."""
-_RETRY: Final = Retry(first_ms=MAX_PAUSE_MS // 4, max_ms=MAX_PAUSE_MS // 4, max_attempts=4)
 
 Charge = Callable[[float], None] | None
 """Gets the milliseconds of a pause that a caller is accountable for."""
+
+
+def _limit_ms(*, is_long: bool) -> int:
+    return LONG_PAUSE_MS if is_long else MAX_PAUSE_MS
 
 
 def _joined(cuts: Iterable[Cut]) -> Cut:
@@ -48,6 +53,7 @@ class _Waiter:
     shards: dict[int, list[int]]
     captures: int | None
     charge: Charge
+    is_long: bool
     cut: Future[Cut] = field(default_factory=Future)
 
 
@@ -59,14 +65,17 @@ class ClusterPauses:
         self._waiting: list[_Waiter] = []
         self._is_running = False
 
-    def cut(self, shards: dict[int, list[int]], captures: int | None, charge: Charge) -> Future[Cut]:
+    def cut(
+        self, shards: dict[int, list[int]], captures: int | None, charge: Charge, *, is_long: bool
+    ) -> Future[Cut]:
         """Return the cut of a pause that begins after this call. The future fails with KafkaError.
 
         Args:
             shards: All shards, by the node that has confirmed that it serves them.
             captures: The id of the snapshot, if it wants consumer offsets.
+            is_long: The pause may take `LONG_PAUSE_MS`.
         """
-        waiter = _Waiter(shards, captures, charge)
+        waiter = _Waiter(shards, captures, charge, is_long)
         self._waiting.append(waiter)
         if not self._is_running:
             self._term.scheduler.spawn(self._run())
@@ -79,12 +88,13 @@ class ClusterPauses:
             waiters, self._waiting = self._waiting, []
             shards, began_ms = waiters[-1].shards, scheduler.monotonic_ms()
             captures = [one.captures for one in waiters if one.captures is not None and one.shards == shards]
+            is_long = any(one.is_long for one in waiters)
             result: Cut | KafkaError
             try:
-                result = await self._pause(shards, captures)
+                result = await self._pause(shards, captures, is_long=is_long)
             except KafkaError as error:
                 result = error
-            paused_ms = min(max(scheduler.monotonic_ms() - began_ms, 1), MAX_PAUSE_MS)
+            paused_ms = min(max(scheduler.monotonic_ms() - began_ms, 1), _limit_ms(is_long=is_long))
             for waiter in waiters:
                 if waiter.charge is not None:
                     waiter.charge(paused_ms / len(waiters))
@@ -97,17 +107,20 @@ class ClusterPauses:
             await sleep(scheduler, REST_FACTOR * paused_ms)
         self._is_running = False
 
-    async def _pause(self, shards: dict[int, list[int]], captures: list[int]) -> Cut:
+    async def _pause(self, shards: dict[int, list[int]], captures: list[int], *, is_long: bool) -> Cut:
         term, pause = self._term, random_id(self._term.new_uuid)
+        resend_ms = _limit_ms(is_long=is_long) // 4
+        retry = Retry(first_ms=resend_ms, max_ms=resend_ms, max_attempts=4)
         try:
             paused: list[Paused] = await gather(
-                term.ask(node, PauseRequest(pause, numbers), _RETRY) for node, numbers in shards.items()
+                term.ask(node, PauseRequest(pause, numbers, is_long), retry)
+                for node, numbers in shards.items()
             )
             if captures:
-                await gather(term.ask(node, CaptureRequest(captures), _RETRY) for node in shards)
+                await gather(term.ask(node, CaptureRequest(captures), retry) for node in shards)
         except KafkaError:
             for node in shards:
-                term.rpc.call(node, ResumeRequest(pause, 0), _RETRY)
+                term.rpc.call(node, ResumeRequest(pause, 0), retry)
             raise
         await gather(
             term.ask(node, ResumeRequest(pause, one.token)) for node, one in zip(shards, paused, strict=True)
@@ -159,7 +172,7 @@ class ShardPauses:
             self._end()
             shards = self.serving(request.shards)
             cut = _joined(_pause(shard.coordinator) for shard in _one_per_coordinator(shards))
-            expiry = self._scheduler.call_later(MAX_PAUSE_MS, self._end)
+            expiry = self._scheduler.call_later(_limit_ms(is_long=request.is_long), self._end)
             self._current = _Pause(request.pause, shards, Paused(random_id(self._new_uuid), cut), expiry)
         return self._current.response
 
@@ -168,7 +181,7 @@ class ShardPauses:
         if pause is not None and pause.id == request.pause:
             self._end()
         if pause is None or pause.response.token != request.token:
-            raise unavailable(f"the pause took more than {MAX_PAUSE_MS} ms")
+            raise unavailable("the pause took more than its time limit")
         if self.serving(shard.number for shard in pause.shards) != pause.shards:
             raise unavailable("a coordinator shard was loaded again during the pause")
         # One barrier after the pause shows that no other leader has decided anything before it or during it.

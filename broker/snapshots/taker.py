@@ -94,14 +94,14 @@ class Snapshot:
         for node in self.ranges:
             self._term.rpc.send(node, Unwatch(self.id))
 
-    async def take(self, pauses: ClusterPauses, charge: Charge) -> None:
+    async def take(self, pauses: ClusterPauses, charge: Charge, *, is_long: bool) -> None:
         """Fill in `topics`, `offsets` and `sinks`. Raises KafkaError."""
         term, wants_state = self._term, self._groups != []
         watching: list[Watching] = await gather(
             term.ask(node, WatchRequest(self.id, ranges, self._shards.get(node, []), self._groups))
             for node, ranges in self.ranges.items()
         )
-        cut = await pauses.cut(self._shards, self.id if wants_state else None, charge)
+        cut = await pauses.cut(self._shards, self.id if wants_state else None, charge, is_long=is_long)
         if self._groups is None and cut.in_doubt:
             raise unavailable(
                 "a transaction is in doubt until all its participants answer; see `sealog txn list`"
@@ -173,7 +173,11 @@ class SnapshotTaker:
 
     async def for_backup(self, timeout_ms: int) -> Snapshot:
         """Take a snapshot of everything, whose files stay pinned until the caller closes it. Raises KafkaError."""
-        attempt = partial(self._attempt, partial(list, self._term.topics), None, None)
+        attempts = count()
+
+        def attempt() -> Awaitable[Snapshot]:
+            return self._attempt(partial(list, self._term.topics), None, None, is_long=next(attempts) > 0)
+
         return await with_retries(self._term, attempt, timeout_ms)
 
     async def _in_turn(self, tenant: str, attempt: Callable[[], Awaitable[Snapshot]]) -> Snapshot:
@@ -190,10 +194,12 @@ class SnapshotTaker:
         self._busy_tenants.remove(tenant)
         self._turn_ended.notify()
 
-    async def _attempt(self, select: Select, groups: list[str] | None, charge: Charge) -> Snapshot:
+    async def _attempt(
+        self, select: Select, groups: list[str] | None, charge: Charge, *, is_long: bool = False
+    ) -> Snapshot:
         snapshot = Snapshot(self._term, select, groups)
         try:
-            await snapshot.take(self._pauses, charge)
+            await snapshot.take(self._pauses, charge, is_long=is_long)
         except KafkaError:
             snapshot.close()
             raise

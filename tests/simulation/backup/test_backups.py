@@ -235,7 +235,7 @@ def test_a_backup_names_an_offline_range_and_keeps_the_earlier_backup(fault: str
     getattr(site.cluster, fault)(other)
     site.advance(3_000)
     with patch("broker.backup.service.SNAPSHOT_TIMEOUT_MS", 1_000):
-        assert re.search("needs every topic and .*orders.* has no leader", site.refusal("backup", "create"))
+        assert re.search("every topic: .*orders.* has no leader", site.refusal("backup", "create"))
     assert restored(site).contents("orders") == [{0: b"a"}]
 
 

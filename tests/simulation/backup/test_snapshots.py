@@ -224,3 +224,13 @@ def test_a_backup_has_the_offsets_of_its_pause_although_it_reads_them_later(size
     new = Site(1, site)
     new.restore()
     assert new.group_offset() == 1
+
+
+def test_a_cluster_that_is_too_slow_for_a_short_pause_is_still_backed_up() -> None:
+    site = Site(1)
+    site.create_topic({})
+    handlers = site.node(0).rpc.handlers
+    resume = handlers[ResumeRequest]
+    handlers[ResumeRequest] = lambda *args: site.scheduler.call_later(800, resume, *args)
+    assert start(site, timeout_ms=0)().error_code is ErrorCode.request_timed_out
+    assert [site.back_up()["id"]] == site.backup_ids()
