@@ -107,7 +107,7 @@ def compare(
 def prepare() -> None:
     """Download and compile what the comparison needs, so that its first run does not have to."""
     JavaLoad().close()
-    spark.connector_jars()
+    spark.all_jars()
     for name in ("slowflush", "slowdisk"):
         shims.build(name)
 

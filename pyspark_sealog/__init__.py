@@ -4,10 +4,10 @@ Spark registers the `DefaultSource` of every installed package whose name starts
 
 Each subpackage imports only the ones listed below it:
 
-    tables/   the job that keeps a topic as a Delta Lake or Apache Iceberg table
+    tables/   the job that keeps topics as Delta Lake or Apache Iceberg tables
     source/   batch and streaming readers, and the reader of sealed segment files
     sink/     exactly-once writers
-    formats/  Avro and Protobuf decoding with a schema registry
+    formats/  decoding of Avro, Protobuf and Kafka Connect's JSON, and the merging of their schemas
     client/   a small blocking Kafka client that encodes and decodes Arrow columns
 """
 

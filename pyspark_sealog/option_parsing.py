@@ -52,6 +52,7 @@ SOURCE_OPTIONS: Final = (
     "maxOffsetsPerTrigger",
     "minOffsetsPerTrigger",
     "maxTriggerDelay",
+    "wholeTransactions",
     "remoteStorage",
     *COLUMN_OPTIONS,
 )

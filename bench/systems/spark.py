@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 MASTER = "local[2]"
 SETTINGS = {"spark.driver.memory": "2g", "spark.ui.enabled": "false", "spark.sql.session.timeZone": "UTC"}
-"""All other settings keep Spark's defaults."""
+"""All other settings keep Spark's defaults, except those that the table job makes for Delta Lake."""
 
 
 def connector_jars() -> list[Path]:
@@ -27,10 +27,22 @@ def connector_jars() -> list[Path]:
     return sorted(jars(pom, CACHE / "spark-kafka").glob("*.jar"))
 
 
+def spark_jars(name: str) -> list[Path]:
+    """Return the jars of "delta" or "avro", fetching them on first use."""
+    pom = CHECKOUT / "tests" / "support" / "spark" / name / "pom.xml"
+    return sorted(jars(pom, CACHE / name).glob("*.jar"))
+
+
+def all_jars() -> list[Path]:
+    return connector_jars() + spark_jars("avro") + spark_jars("delta")
+
+
 @contextmanager
 def session() -> Iterator[SparkSession]:
-    """Yield a session that has the Kafka connector and whose Python workers import from this checkout."""
+    """Yield a session that has `all_jars` and whose Python workers import from this checkout."""
     from pyspark.sql import SparkSession
+
+    from pyspark_sealog.tables.delta import DeltaTable
 
     os.environ["PYSPARK_PYTHON"] = sys.executable
     os.environ["PYTHONPATH"] = os.pathsep.join([str(CHECKOUT), os.environ.get("PYTHONPATH", "")])
@@ -38,7 +50,8 @@ def session() -> Iterator[SparkSession]:
     with tempfile.TemporaryDirectory() as folder:
         builder = SparkSession.builder.master(MASTER).appName("sealog bench")
         settings = SETTINGS | {
-            "spark.jars": ",".join(map(str, connector_jars())),
+            **DeltaTable.session_settings,
+            "spark.jars": ",".join(map(str, all_jars())),
             "spark.sql.warehouse.dir": folder,
             "spark.ui.showConsoleProgress": "false",
         }

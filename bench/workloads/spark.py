@@ -12,6 +12,7 @@ from bench.report import Result, Table, Target, percentile
 from bench.setting import KAFKA, KAFKA_FLUSH, KAFKA_TUNED, SEALOG, Samples, Setting, alternate, ratio
 from bench.systems.server_process import ServerProcess
 from bench.systems.spark import MASTER, SETTINGS, session
+from bench.workloads import avro_tables
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -40,6 +41,7 @@ FULL = {
 }
 
 OURS = "native connector on sealog"
+WHOLE = "native connector with wholeTransactions"
 CONNECTOR = {SEALOG: "Kafka connector on sealog", KAFKA: "Kafka connector on Kafka"}
 
 
@@ -61,7 +63,9 @@ def run(
         f"defaults, pyarrow {version('pyarrow')}. {rows:,} rows of 1 KB, half of it random, {PARTITIONS} partitions, "
         f"read_committed, no compression; thousands of rows/s, medians of {rounds} rounds after {warmup} that warm up, "
         "worst and best in brackets. The connector's sink is at least once, sealog's exactly once. The rows to be "
-        "written come from a Parquet table; reading that table into the noop sink is the upper bound for any sink.",
+        "written come from a Parquet table; reading that table into the noop sink is the upper bound for any sink. "
+        "Avro to Delta writes the same rows, as records of six fields, to a new table: with the table job, and with "
+        "the Kafka connector and from_avro, which knows one schema and keeps no dead letters and no position.",
     )
     with session() as spark:
         table = _make_input(spark, setting.folder / "input", rows)
@@ -119,20 +123,30 @@ def _throughput(
         rows_ = spark.read.parquet(str(table)).write.format(format_).options(**_options(system))
         rows_.option("topic", f"out-{format_}").mode("append").save()
 
+    def avro_to_delta(name: str) -> None:
+        write = avro_tables.with_table_job if name == OURS else avro_tables.with_from_avro
+        write(spark, _options(ways[name][0]), setting.new_folder("delta"))
+
+    def to_nowhere_whole() -> None:
+        reader = spark.read.format("sealog").options(**_options(systems[SEALOG]), wholeTransactions=True)
+        reader.load(subscribe="in").write.format("noop").mode("overwrite").save()
+
     works: Mapping[str, Callable[[str], None]] = {
         "source to noop": to_nowhere,
         "source to Parquet": to_parquet,
         "sink": sink,
+        "Avro to Delta": avro_to_delta,
     }
     found: dict[str, dict[str, list[float]]] = {}
     systems = setting.without(KAFKA_TUNED).without(KAFKA_FLUSH).warm()
     ways = {OURS: (systems[SEALOG], "sealog")}
     ways |= {CONNECTOR[name]: (system, "kafka") for name, system in systems.items()}
     for system in systems.values():
-        for topic in ("in", "out-sealog", "out-kafka"):
+        for topic in ("in", "out-sealog", "out-kafka", avro_tables.TOPIC):
             _create(system, topic, PARTITIONS)
-        filling = spark.read.parquet(str(table)).write.format("kafka").options(**_options(system))
-        filling.option("topic", "in").mode("append").save()
+        plain = spark.read.parquet(str(table))
+        for topic, records in (("in", plain), (avro_tables.TOPIC, avro_tables.encode(plain))):
+            records.write.format("kafka").options(**_options(system), topic=topic).mode("append").save()
     for work, do in works.items():
         setting.say(f"spark: {work}")
         taken = alternate(list(ways), warmup + rounds, lambda name: rows / _seconds(lambda: do(name)))  # noqa: B023
@@ -141,7 +155,8 @@ def _throughput(
         rows / _seconds(lambda: spark.read.parquet(str(table)).write.format("noop").mode("overwrite").save())
         for _ in range(rounds)
     ]
-    result.raw |= found | {"input to noop": limit}
+    whole = [rows / _seconds(to_nowhere_whole) for _ in range(rounds)]
+    result.raw |= found | {"input to noop": limit, WHOLE: whole}
     for work, least in (("source to noop", 1.5), ("source to Parquet", 1.0), ("sink", 1.0)):
         for name in list(ways)[1:]:
             ours, theirs = (percentile(found[work][one], 50) for one in (OURS, name))
@@ -152,7 +167,8 @@ def _throughput(
             )
     shown = Table("thousands of rows/s", ["", *works])
     shown.rows = [[name, *(_shown(found[work][name]) for work in works)] for name in ways]
-    shown.rows.append(["the input to noop", None, None, _shown(limit)])
+    shown.rows.append([WHOLE, _shown(whole), None, None, None])
+    shown.rows.append(["the input to noop", None, None, _shown(limit), None])
     return shown
 
 

@@ -21,6 +21,7 @@ import click
 import pandas as pd
 
 from examples.demo.server import ROOT, BrokerFailed, Server
+from examples.pipeline import transfers
 from examples.pipeline.audit import audit, read_delta_table
 from examples.pipeline.plot import plot_delays
 from examples.pipeline.queries import CLEAN, DELAYS, RAW
@@ -30,6 +31,7 @@ from examples.pipeline.tables import (
     END,
     END_TIME,
     FLIGHTS,
+    TRANSFER_TOPICS,
     expected_delays,
     flights,
     table,
@@ -59,6 +61,7 @@ class PipelineFailed(RuntimeError):
 def main(count: int, folder: Path | None, plot: Path, jars: str) -> None:
     """Clean, enrich and aggregate a year of flights into a Delta Lake table, and check the results.
 
+    Two more tables hold the debits and credits of concurrent transfers, and must balance at every snapshot.
     Spark and the broker are each killed once on the way. Needs Java 17 or newer, for Spark.
     """
     if shutil.which("java") is None and not os.environ.get("JAVA_HOME"):
@@ -76,18 +79,18 @@ def main(count: int, folder: Path | None, plot: Path, jars: str) -> None:
     finally:
         server.end()
         if folder is None:
-            remove_all_but_the_table(where)
+            remove_all_but_the_tables(where)
     click.echo(
         f"{'All checks passed' if passed else 'Some checks FAILED'} in {time.monotonic() - started:.0f} s"
     )
     sys.exit(0 if passed else 1)
 
 
-def remove_all_but_the_table(folder: Path) -> None:
+def remove_all_but_the_tables(folder: Path) -> None:
     for path in folder.iterdir():
         if path.is_file():
             path.unlink()
-        elif path.name != DELTA_TABLE:
+        elif path.name not in (DELTA_TABLE, *TRANSFER_TOPICS):
             shutil.rmtree(path, ignore_errors=True)
 
 
@@ -98,14 +101,16 @@ def run(server: Server, folder: Path, frame: pd.DataFrame, plot: Path, jars: str
     for name in ("airlines", "airports", "weather"):
         table(name).to_csv(folder / f"{name}.csv", index=False)
     server.start()
-    with Screen(totals) as screen:
+    with Screen(totals) as screen, transfers.writing(server.bootstrap):
         screen.tell(
             f"Three Spark steps (Spark needs Java 17 or newer) and a sealog broker at {server.bootstrap}:\n"
             f"  1. reads {len(frame):,} scheduled flights from topic {RAW}, drops {len(frame) - flown:,} that were "
             f"cancelled or diverted, and writes the other {flown:,} to topic {CLEAN}\n"
             f"  2. sums the delays of those {flown:,} flights into {totals['table']:,} rows, one per week, airline "
             f"and airport, in topic {DELAYS}\n"
-            f"  3. copies those {totals['table']:,} rows to a Delta Lake table, which DuckDB then reads"
+            f"  3. copies those {totals['table']:,} rows to a Delta Lake table, which DuckDB then reads\n"
+            "Meanwhile four producers transfer miles, each transfer a transaction over the topics debits and credits. "
+            "Spark keeps both as tables, which must balance at every snapshot."
         )
         stream(server, folder, screen, len(frame), jars)
     delays = read_delta_table(folder / DELTA_TABLE)

@@ -9,7 +9,8 @@ import deltalake
 import duckdb
 import pandas as pd
 
-from examples.pipeline.tables import END, expected_clean, expected_delays
+from examples.pipeline.tables import END, TRANSFER_TOPICS, expected_clean, expected_delays
+from examples.pipeline.transfers import Balance, balances
 
 
 class Check(NamedTuple):
@@ -31,7 +32,18 @@ def read_delta_table(path: Path) -> pd.DataFrame:
 def audit(flights: pd.DataFrame, folder: Path, table: pd.DataFrame) -> list[Check]:
     clean: pd.DataFrame = pd.read_pickle(folder / "clean.pickle")
     delays: pd.DataFrame = pd.read_pickle(folder / "delays.pickle")
-    return compare(flights, clean, delays, table)
+    ledger = balances(*(folder / topic for topic in TRANSFER_TOPICS))
+    return [*compare(flights, clean, delays, table), check_ledger(ledger)]
+
+
+def check_ledger(snapshots: list[Balance]) -> Check:
+    balanced = sum(not one.wrong for one in snapshots)
+    transfers = snapshots[-1].transfers if snapshots else 0
+    return Check(
+        transfers > 0 and balanced == len(snapshots),
+        f"the tables of debits and credits balance at {balanced} of {len(snapshots)} common snapshots, "
+        f"the last with {transfers:,} transfers",
+    )
 
 
 def compare(

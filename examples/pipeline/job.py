@@ -78,6 +78,9 @@ def main(bootstrap: str, folder: Path, flights: int, jars: str) -> None:
     emit(stage="loading the flights")
     pipeline.make_topics()
     pipeline.feed()
+    emit(stage="copying the transfers")
+    ledger = pipeline.ledger()
+    list(ledger.catch_up())
     emit(stage="streaming")
     queries = [started(lambda: pipeline.enrich(batch_size(flights))), started(pipeline.delays)]
     reporter = Reporter(queries)
@@ -89,7 +92,8 @@ def main(bootstrap: str, folder: Path, flights: int, jars: str) -> None:
     while not finished:
         finished = bool(wait([drained], TABLE_INTERVAL_S).done)
         for progress in table.catch_up():
-            reporter.table_rows = sum(progress.position.offsets.values())
+            reporter.table_rows = sum(progress.position.cut.ends.values())
+        list(ledger.catch_up())
     drained.result()
     reporter.finish()
     for query in queries:

@@ -1,6 +1,7 @@
-"""The pipeline's two streaming queries, its table job, and the batch write that feeds them. Each is exactly once:
+"""The pipeline's two streaming queries, its table jobs, and the batch write that feeds them. Each is exactly once:
 
 flights.json -> flights-raw -> [clean, enrich] -> flights -> [delays per week, carrier, airport] -> delays -> table
+debits, credits -> two tables with common snapshots
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
 from pyspark.sql.streaming import StreamingQuery
 
-from examples.pipeline.tables import DELTA_TABLE, WINDOW_DAYS
+from examples.pipeline.tables import DELTA_TABLE, TRANSFER_SCHEMA, TRANSFER_TOPICS, WINDOW_DAYS
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.tables.__main__ import session_settings
 from pyspark_sealog.tables.delta import DeltaTable
-from pyspark_sealog.tables.job import JobSettings, TableJob
-from pyspark_sealog.tables.rows import Format
+from pyspark_sealog.tables.job import TableJob
+from pyspark_sealog.tables.settings import Format, TableSettings
+from pyspark_sealog.tables.writer import TableWriter
 
 RAW: Final = "flights-raw"
 CLEAN: Final = "flights"
@@ -80,7 +82,7 @@ class Pipeline:
 
     def make_topics(self) -> None:
         with Cluster(client_settings(self._broker)) as cluster:
-            for topic in (RAW, CLEAN, DELAYS):
+            for topic in (RAW, CLEAN, DELAYS, *TRANSFER_TOPICS):
                 cluster.create_topic(topic, PARTITIONS)
 
     def feed(self) -> None:
@@ -141,12 +143,15 @@ class Pipeline:
 
     def table(self) -> TableJob:
         """Keep the weekly delays as a Delta table, as `python -m pyspark_sealog.tables` would."""
-        settings = JobSettings(
-            DELAYS, self._broker, key=Format("string"), value=Format("json", DELAYS_SCHEMA)
-        )
-        path = self._folder / DELTA_TABLE
-        tables = DeltaTable(self._spark, str(path)), DeltaTable(self._spark, f"{path}_dead_letters")
-        return TableJob(self._spark, settings, *tables)
+        return TableJob(self._table_writer(DELAYS, DELAYS_SCHEMA, DELTA_TABLE))
+
+    def ledger(self) -> TableJob:
+        """Keep the debits and the credits as two tables. One job writes both, so they have the same snapshots."""
+        return TableJob(*(self._table_writer(topic, TRANSFER_SCHEMA, topic) for topic in TRANSFER_TOPICS))
+
+    def _table_writer(self, topic: str, schema: str, directory: str) -> TableWriter:
+        settings = TableSettings(topic, self._broker, key=Format("string"), value=Format("json", schema))
+        return TableWriter(settings, DeltaTable(self._spark, str(self._folder / directory)))
 
     def _topic(self, topic: str, schema: str, **more: str) -> DataFrame:
         return (

@@ -12,6 +12,9 @@ WINDOW_DAYS: Final = 7
 DAY_MS: Final = 86_400_000
 DELTA_TABLE: Final = "delays-table"
 """The directory of the resulting table, inside the pipeline's folder."""
+TRANSFER_TOPICS: Final = ("debits", "credits")
+"""The directories of their tables have the same names."""
+TRANSFER_SCHEMA: Final = "transfer string, miles bigint, cancelled boolean"
 
 # A marker record long after the last flight. It moves the watermark past the last week, so Spark emits that week.
 END: Final = {"id": -1, "carrier": "(end)", "origin": "", "dest": "", "dep_delay": 0.0, "arr_delay": 0.0}

@@ -16,6 +16,7 @@ from pyspark_sealog.client.settings import READ_COMMITTED, ClientSettings
 from pyspark_sealog.errors import SealogError, UnknownTopicError, timed_out
 from wire.addresses import split_address
 from wire.admin import multi_producer as messages
+from wire.admin.snapshots import TakeSnapshot, TopicSnapshot
 from wire.apis import ApiKey
 from wire.client import AuthenticationError, Connection, blocking
 from wire.client.metadata import TopicPartition, UnknownPartition
@@ -120,6 +121,15 @@ class Cluster:
         committed = self.settings.isolation_level == READ_COMMITTED
         return self.retry(
             "listing offsets", lambda: self.client.list_offsets(timestamps, read_committed=committed)
+        )
+
+    def take_snapshot(self, topics: Iterable[str]) -> list[TopicSnapshot]:
+        """Name the whole transactions that these topics hold now. See docs/concepts/snapshots.md."""
+        request = TakeSnapshot(topics=tuple(sorted(set(topics))))
+        if not request.topics:
+            return []
+        return list(
+            self._run("taking a snapshot", self.client.ask_controller(ApiKey.SEALOG_SNAPSHOT, request)).topics
         )
 
     def call_multi_producer(self, request: messages.Request) -> messages.Response:

@@ -1,4 +1,4 @@
-"""Decodes Avro and Protobuf records whose schemas are in a Confluent-compatible schema registry."""
+"""Decodes Avro, Protobuf and Kafka Connect's JSON into Arrow columns, each record with its writer's schema."""
 
 from pyspark_sealog.name_clashes import require_own
 

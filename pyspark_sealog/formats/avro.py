@@ -1,170 +1,144 @@
-"""Avro records as Spark rows. fastavro decodes them and applies Avro's schema resolution rules."""
+"""Decodes Avro payloads exactly as they were written.
+
+fastavro does not say which branch of a union it has read, and passes logical types through `datetime`. It therefore
+gets a *plain* schema with the same encoding: without logical types, and with each branch wrapped in a record whose
+only field is named after the branch. A record adds no bytes.
+"""
 
 from __future__ import annotations
 
-import io
-from collections.abc import Callable
-from typing import Any, Final
+import itertools
+import json
+from typing import Any
 
-import fastavro
-from fastavro.read import LOGICAL_READERS
-from pyspark.sql import types as T
+from msgspec.structs import replace
 
-from wire.schemas.avro import parse
-from wire.schemas.errors import DecodeError, SchemaError
+from pyspark_sealog.formats.shapes import NULL, Default, Field, Shape, record_of, union_of
+from pyspark_sealog.formats.values import (
+    LOGICAL_TYPES,
+    VALUE_ERRORS,
+    Mapped,
+    WriterSchema,
+    mapped_array,
+    mapped_decimal,
+    mapped_map,
+    mapped_struct,
+)
+from pyspark_sealog.formats.widening import default_of
+from wire.schemas import avro
+from wire.schemas.errors import SchemaError
 from wire.schemas.registry import Schema
 
-Mapped = tuple[T.DataType, Callable[[Any], Any]]
-"""A Spark type, and the function that converts fastavro's non-null values for it."""
 
-_MAX_DECIMAL_PRECISION: Final = 38
-_PRIMITIVES: Final[dict[str, Mapped]] = {
-    "null": (T.NullType(), lambda _: None),
-    "boolean": (T.BooleanType(), bool),
-    "int": (T.IntegerType(), int),
-    "long": (T.LongType(), int),
-    "float": (T.FloatType(), float),
-    "double": (T.DoubleType(), float),
-    "string": (T.StringType(), str),
-    "enum": (T.StringType(), str),
-    "bytes": (T.BinaryType(), lambda value: _bytes(value)),
-    "fixed": (T.BinaryType(), lambda value: _bytes(value)),
-}
-_LOGICAL_TYPES: Final[dict[str, T.DataType]] = {
-    "int-date": T.DateType(),
-    "long-timestamp-millis": T.TimestampType(),
-    "long-timestamp-micros": T.TimestampType(),
-    "long-local-timestamp-millis": T.TimestampNTZType(),
-    "long-local-timestamp-micros": T.TimestampNTZType(),
-    # Delta Lake and Iceberg's Spark runtime have no time of day, so these are ISO 8601 text.
-    "int-time-millis": T.StringType(),
-    "long-time-micros": T.StringType(),
-}
+def writer_schema(schema: Schema) -> WriterSchema:
+    """Raises SchemaError if the schema is invalid or recursive."""
+    parsed, named = avro.parse(schema)
+    translator = _Translator(named)
+    plain, mapped = translator.translate(parsed, ())
+    if plain == "bytes":
+        return WriterSchema(
+            mapped.shape, mapped.apply
+        )  # Confluent's serializers write no length for this schema.
+    # fastavro would parse any schema but a record again for each payload.
+    decode = avro.decoder(Schema("avro", json.dumps(translator.record([{"name": "value", "type": plain}]))))
+    return WriterSchema(mapped.shape, lambda payload: mapped.apply(decode(payload)["value"]))
 
 
-class AvroReader:
-    """Reads records of any compatible schema as `schema`.
+class _Translator:
+    def __init__(self, named: dict[str, Any]) -> None:
+        self._named = named
+        self._names = (f"Type{number}" for number in itertools.count())
 
-    Raises:
-        SchemaError: The schema is invalid or recursive.
-    """
+    def record(self, fields: list[dict[str, Any]]) -> dict[str, Any]:
+        return {"type": "record", "name": next(self._names), "fields": fields}
 
-    def __init__(self, schema: Schema) -> None:
-        self._schema, self._named = parse(schema)
-        self.spark_type, self._convert = self._map(self._schema, ())
-
-    def decoder(self, writer: Schema) -> Callable[[bytes], Any]:
-        """Return the function that decodes payloads of the `writer` schema."""
-        writer_schema, _ = parse(writer)
-        if writer_schema == self._schema == "bytes":
-            return bytes  # Confluent's serializers write this one schema without a length.
-        reader_schema = None if writer_schema == self._schema else self._schema
-
-        def decode(payload: bytes) -> Any:
-            try:
-                return self._convert(
-                    fastavro.schemaless_reader(
-                        io.BytesIO(payload), writer_schema, reader_schema, return_record_name=True
-                    )
-                )
-            except Exception as error:  # fastavro has no exception type for damaged input, and raises many.
-                raise DecodeError(f"invalid Avro data: {type(error).__name__}: {error}") from error
-
-        return decode
-
-    def _map(self, schema: Any, parents: tuple[str, ...]) -> Mapped:
-        """Like `_map_value`, but the function also accepts null and the (name, record) pairs of unions."""
+    def translate(self, schema: Any, parents: tuple[str, ...]) -> tuple[Any, Mapped]:
+        """Return the plain schema, and how its values map to Arrow. `parents` names the enclosing records."""
         if isinstance(schema, list):
-            return self._map_union([branch for branch in schema if branch != "null"], parents)
-        type_, convert = self._map_value(self._definition(schema), parents)
-        return (
-            type_,
-            lambda value: None if value is None else convert(value[1] if type(value) is tuple else value),
-        )
+            return self._union(schema, parents)
+        if isinstance(schema, str):
+            schema = self._named.get(schema, {"type": schema})
+        plain, mapped = self._stored(schema, parents)
+        kind, logical = mapped.shape.kind, schema.get("logicalType") or schema.get("connect.name")
+        if (kind, logical) == ("bytes", "decimal") and "precision" in schema:
+            mapped = mapped_decimal(schema["precision"], schema.get("scale", 0))
+        elif (kind, logical) in LOGICAL_TYPES:
+            mapped = mapped.then(LOGICAL_TYPES[kind, logical])
+        if schema["type"] in ("record", "error", "enum", "fixed"):
+            aliases = tuple(alias.rpartition(".")[2] for alias in schema.get("aliases", ()))
+            mapped = mapped._replace(shape=replace(mapped.shape, name=schema["name"], aliases=aliases))
+        return plain, mapped
 
-    def _definition(self, schema: Any) -> dict[str, Any]:
-        definition: dict[str, Any] = (
-            self._named.get(schema, {"type": schema}) if isinstance(schema, str) else schema
-        )
-        return definition
-
-    def _map_value(self, schema: dict[str, Any], parents: tuple[str, ...]) -> Mapped:
+    def _stored(self, schema: dict[str, Any], parents: tuple[str, ...]) -> tuple[Any, Mapped]:
         match schema["type"]:
             case "record" | "error":
-                if schema["name"] in parents:
-                    raise SchemaError(
-                        f"Avro record {schema['name']} contains itself, which no Spark type can"
-                    )
-                fields = {
-                    one["name"]: self._map(one["type"], (*parents, schema["name"]))
-                    for one in schema["fields"]
-                }
-                struct = T.StructType([T.StructField(name, type_) for name, (type_, _) in fields.items()])
-                return struct, lambda record: {
-                    name: convert(record.get(name)) for name, (_, convert) in fields.items()
-                }
+                return self._record(schema, parents)
             case "array":
-                type_, convert = self._map(schema["items"], parents)
-                return T.ArrayType(type_), lambda items: [convert(item) for item in items]
+                plain, mapped = self.translate(schema["items"], parents)
+                return {"type": "array", "items": plain}, mapped_array(mapped)
             case "map":
-                type_, convert = self._map(schema["values"], parents)
-                return T.MapType(T.StringType(), type_), lambda items: [
-                    (k, convert(v)) for k, v in items.items()
-                ]
-        return _map_logical(schema) or _PRIMITIVES[schema["type"]]
+                plain, mapped = self.translate(schema["values"], parents)
+                return {"type": "map", "values": plain}, mapped_map(Mapped(Shape("string")), mapped)
+            case "enum":
+                plain = {"type": "enum", "name": next(self._names), "symbols": schema["symbols"]}
+                return plain, Mapped(Shape("string"))
+            case "fixed":
+                plain = {"type": "fixed", "name": next(self._names), "size": schema["size"]}
+                return plain, Mapped(Shape("bytes"))
+        return schema["type"], Mapped(Shape(schema["type"]))
 
-    def _map_union(self, branches: list[Any], parents: tuple[str, ...]) -> Mapped:
-        """A union of several types becomes a struct with the fields member0, member1..., as in Spark's from_avro."""
-        if len(branches) <= 1:
-            return self._map(branches[0] if branches else "null", parents)
-        members = [self._map(branch, parents) for branch in branches]
-        definitions = [self._definition(branch) for branch in branches]
-        # An integer is also a valid float, so try the types that keep the most information first.
-        order = sorted(
-            range(len(branches)), key=lambda i: {"double": 1, "float": 2}.get(definitions[i]["type"], 0)
+    def _record(self, schema: dict[str, Any], parents: tuple[str, ...]) -> tuple[Any, Mapped]:
+        if schema["name"] in parents:
+            raise SchemaError(f"Avro record {schema['name']} contains itself, which no Spark type can")
+        plain_fields, fields, by_name = [], [], {}
+        for one in schema["fields"]:
+            name, given = one["name"], one.get("default")
+            plain, mapped = self.translate(one["type"], (*parents, schema["name"]))
+            plain_fields.append({"name": name, "type": plain, "given": given})
+            default = _default(given, plain, mapped)
+            fields.append(Field(name, mapped.shape, aliases=tuple(one.get("aliases", ())), default=default))
+            by_name[name] = mapped
+        return self.record(plain_fields), mapped_struct(record_of(fields), by_name)
+
+    def _union(self, schemas: list[Any], parents: tuple[str, ...]) -> tuple[Any, Mapped]:
+        translated = [self.translate(schema, parents) for schema in schemas]
+        plain = [one for one, _ in translated]
+        members = {index: mapped for index, (one, mapped) in enumerate(translated) if one != "null"}
+        if len(members) <= 1:
+            return plain, next(iter(members.values()), Mapped(NULL))
+        shape = union_of(mapped.shape for mapped in members.values())
+        names = dict(zip(members, (field.name for field in shape.fields), strict=True))
+        for index, name in names.items():
+            plain[index] = self.record([{"name": name, "type": plain[index]}]) | {"branch": name}
+        return plain, mapped_struct(shape, {name: members[index] for index, name in names.items()})
+
+
+def _default(given: Any, plain: Any, mapped: Mapped) -> Default | None:
+    try:
+        return default_of(mapped.apply(_from_json(given, plain)), mapped.shape)
+    except (*VALUE_ERRORS, AttributeError):
+        return (
+            None  # Registries accept defaults that do not match their types, and the records are still valid.
         )
 
-        def matches(value: Any, definition: dict[str, Any]) -> bool:
-            if type(value) is tuple:
-                return bool(value[0] == definition.get("name"))
-            if definition["type"] in ("record", "error"):
-                return isinstance(value, dict) and set(value) == {one["name"] for one in definition["fields"]}
-            if definition["type"] in ("array", "map"):
-                return isinstance(value, list if definition["type"] == "array" else dict)
-            return fastavro.validate(value, definition, raise_errors=False)
 
-        def convert(value: Any) -> Any:
-            if value is None:
-                return None
-            # A map with exactly the keys of a record is a map, because a record from a union comes with its name.
-            found = [index for index in order if matches(value, definitions[index])]
-            index = next((i for i in found if definitions[i]["type"] == "map"), found[0])
-            return {f"member{index}": members[index][1](value)}
-
-        return T.StructType(
-            [T.StructField(f"member{i}", type_) for i, (type_, _) in enumerate(members)]
-        ), convert
-
-
-def _map_logical(schema: dict[str, Any]) -> Mapped | None:
-    name = f"{schema['type']}-{schema.get('logicalType')}"
-    type_ = _LOGICAL_TYPES.get(name)
-    if name in ("bytes-decimal", "fixed-decimal"):
-        fits = schema["precision"] <= _MAX_DECIMAL_PRECISION
-        type_ = T.DecimalType(schema["precision"], schema.get("scale", 0)) if fits else T.StringType()
-    if type_ is None:
+def _from_json(value: Any, plain: Any) -> Any:
+    """Convert a default to what fastavro returns for the plain schema."""
+    if value is None:
         return None
-    as_text = isinstance(type_, T.StringType)
-
-    def convert(value: Any) -> Any:
-        # fastavro leaves defaults, and values that were written without the logical type, in their raw form.
-        if isinstance(value, int | str | bytes):
-            value = LOGICAL_READERS[name](value if isinstance(value, int) else _bytes(value), schema, None)
-        return str(value) if as_text else value
-
-    return type_, convert
-
-
-def _bytes(value: bytes | str) -> bytes:
-    """Defaults of binary fields are JSON strings with one character per byte."""
-    return value.encode("latin-1") if isinstance(value, str) else value
+    match plain:
+        case ["null", first, *_] | [first, *_]:
+            return _from_json(value, first)
+        case {"branch": name, "fields": [field]}:
+            return {name: _from_json(value, field["type"])}
+        case {"fields": fields}:
+            return {
+                one["name"]: _from_json(value.get(one["name"], one["given"]), one["type"]) for one in fields
+            }
+        case {"items": items}:
+            return [_from_json(item, items) for item in value]
+        case {"values": values}:
+            return {key: _from_json(item, values) for key, item in value.items()}
+        case "bytes" | {"type": "fixed"}:
+            return value.encode("latin-1")
+    return value

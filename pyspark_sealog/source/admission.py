@@ -27,12 +27,12 @@ class AdmissionControlledReader(StreamReader, SupportsTriggerAvailableNow):
         return ReadAllAvailable()
 
     def prepareForTriggerAvailableNow(self) -> None:
-        self._final_offsets = self._end_offsets()
+        self._final = self._latest()
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> JsonOffsets:
         limited = not isinstance(limit, ReadAllAvailable)
         if start == self.initialOffset():
-            return self._first_offset(self._starting_offsets(), limited=limited)
+            return self._first_offset(self._start(), limited=limited)
         return self._next_offset(start, limited=limited)
 
     def reportLatestOffset(self) -> JsonOffsets | None:

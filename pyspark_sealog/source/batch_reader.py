@@ -9,11 +9,12 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.cuts import Cut
 from pyspark_sealog.source.logs import find_uploaded, open_log
 from pyspark_sealog.source.offsets import split_ranges
 from pyspark_sealog.source.options import SourceOptions
-from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
-from pyspark_sealog.source.task import RangePartition, read_partition
+from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve, take_snapshot
+from pyspark_sealog.source.task import RangePartition, plan_tasks, read_partition
 from wire.client.metadata import EARLIEST, LATEST
 
 
@@ -33,11 +34,14 @@ class BatchReader(DataSourceReader):
         with closing(open_log(options)) as log:
             parts = find_partitions(log, options, must_exist=True)
             start = resolve(log, options, parts, options.starting, "starting")
-            end = resolve(log, options, parts, options.ending, "ending")
             # Retention may advance the log start at any moment, which is no loss for a query that starts there.
             start = {
                 part: offset for part, offset in start.items() if not options.starting.is_at(part, EARLIEST)
             }
+            if options.whole_transactions:
+                tasks = plan_tasks(log, options, Cut(start), take_snapshot(log, options, parts))
+                return tasks or [RangePartition(None)]
+            end = resolve(log, options, parts, options.ending, "ending")
             ranges = {whole.part: whole for whole in readable_ranges(log, options, start, end)}
             pieces = split_ranges(
                 list(ranges.values()), options.min_partitions, options.max_records_per_partition

@@ -25,7 +25,8 @@ from pyspark.sql.types import (
 
 from pyspark_sealog.client.decode import Records
 from pyspark_sealog.errors import OptionError
-from pyspark_sealog.formats.decoder import ColumnDecoder, to_array
+from pyspark_sealog.formats.decoder import Failures, RegisteredSchemas, assemble, decode_as_written
+from pyspark_sealog.formats.shapes import Shape, spark_type
 from pyspark_sealog.source.options import ColumnOptions
 from wire.client.metadata import TopicPartition
 from wire.schemas.errors import DecodeError
@@ -49,19 +50,18 @@ class BatchBuilder:
 
     def __init__(self, options: ColumnOptions) -> None:
         self._permissive = options.permissive
-        self._decoders: dict[str, ColumnDecoder] = {}
+        self._decoders: dict[str, tuple[RegisteredSchemas, Shape]] = {}
         types: dict[str, DataType] = {}
         for side, format_ in (("key", options.key), ("value", options.value)):
             if format_.subject is None:
                 types[side] = StringType() if format_.name == "string" else BinaryType()
                 continue
             assert options.registry is not None
-            decoder = ColumnDecoder(
-                options.registry, format_.name, format_.subject, format_.version, format_.message
-            )
-            types[side] = decoder.spark_type
+            schemas = RegisteredSchemas(options.registry, format_.name)
+            shape = schemas.shape(format_.subject, format_.version, format_.message)
+            types[side] = spark_type(shape)
             if not options.columns or {side, "error"} & set(options.columns):
-                self._decoders[side] = decoder
+                self._decoders[side] = schemas, shape
         types |= {
             "topic": StringType(),
             "partition": IntegerType(),
@@ -95,6 +95,7 @@ class BatchBuilder:
 
         Raises:
             DecodeError: A record cannot be decoded, and `decodeMode` is `failfast`.
+            SchemaError: The schema of a record has another format, is invalid, or has no Spark type.
             RegistryError: The schema registry is unreachable or refuses a request.
         """
         decoded = self._decode(part, records)
@@ -112,10 +113,12 @@ class BatchBuilder:
         """Return the columns that have a registered schema, and the column `error` if it exists."""
         columns: dict[str, pa.Array] = {}
         errors: dict[int, str] = {}
-        for side, decoder in self._decoders.items():
-            values, failures = decoder.decode((records.keys if side == "key" else records.values).to_pylist())
-            if side in self.schema.names:
-                columns[side] = to_array(values, self._arrow_schema.field(side).type, failures)
+        for side, (schemas, shape) in self._decoders.items():
+            failures: Failures = {}
+            data = (records.keys if side == "key" else records.values).to_pylist()
+            columns[side] = assemble(
+                decode_as_written(data, schemas.split, failures), shape, len(data), failures
+            )
             errors = {row: f"{side}: {message}" for row, message in failures.items()} | errors
         if self._permissive:
             columns["error"] = pa.array(map(errors.get, range(len(records))), pa.string())

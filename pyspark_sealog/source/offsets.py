@@ -5,19 +5,19 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 from pyspark_sealog.client.partitions import OffsetRange
 from wire.client.metadata import TopicPartition
 
 Offsets = dict[TopicPartition, int]
-JsonOffsets = dict[str, dict[str, int]]
+JsonOffsets = dict[str, dict[str, Any]]
 
 START_PREFIX: Final = "$start:"
 """Marks the entries of a first batch's end offset that hold its start. No topic name contains these characters."""
 
 
-def to_json(offsets: Mapping[TopicPartition, int], prefix: str = "") -> JsonOffsets:
+def to_json(offsets: Mapping[TopicPartition, Any], prefix: str = "") -> JsonOffsets:
     """Convert to the Kafka connector's checkpoint format, {"topic": {"0": 12}}, with `prefix` before each topic."""
     result: JsonOffsets = {}
     for part in sorted(offsets):
@@ -25,12 +25,12 @@ def to_json(offsets: Mapping[TopicPartition, int], prefix: str = "") -> JsonOffs
     return result
 
 
-def from_json(offsets: Mapping[str, Mapping[str, int]], prefix: str = "") -> Offsets:
+def from_json(offsets: Mapping[str, Mapping[str, Any]], prefix: str = "") -> dict[TopicPartition, Any]:
     """Return the entries that `to_json` wrote with this prefix."""
     return {
         TopicPartition(key.removeprefix(prefix), int(partition)): offset
         for key, partitions in offsets.items()
-        if key.startswith(START_PREFIX) == bool(prefix)
+        if key.startswith(prefix) and not key.startswith("$", len(prefix))
         for partition, offset in partitions.items()
     }
 

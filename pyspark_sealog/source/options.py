@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
-from pyspark_sealog.client.settings import ClientSettings, client_settings
+from pyspark_sealog.client.settings import READ_UNCOMMITTED, ClientSettings, client_settings
 from pyspark_sealog.errors import OptionError
 from pyspark_sealog.option_parsing import (
     SEGMENT_OPTIONS,
@@ -95,6 +95,8 @@ class SourceOptions:
     ending: Boundary
     snapshot: bool
     """`endingOffsets=snapshot`: the driver fixes the offsets once, instead of each task when it runs."""
+    whole_transactions: bool
+    """Batches end at snapshots. Those reach beyond the LSO, so `client` then looks up offsets uncommitted."""
     late_start_is_latest: bool
     """Start at the end of a partition that has no record at or after the starting timestamp, instead of failing."""
     fail_on_data_loss: bool
@@ -149,6 +151,10 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
     max_offsets = options.integer("maxOffsetsPerTrigger", 0, minimum=1)
     if max_offsets and min_offsets > max_offsets:
         raise OptionError("option minOffsetsPerTrigger is greater than maxOffsetsPerTrigger")
+    whole_transactions = options.boolean("wholeTransactions", False)
+    if whole_transactions:
+        _check_whole_transactions(client, ending)
+        client = replace(client, isolation_level=READ_UNCOMMITTED)
     return SourceOptions(
         client=client,
         bucket=_bucket_options(options, client),
@@ -158,6 +164,7 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
         starting=starting,
         ending=ending,
         snapshot=(options.get("endingOffsets") or "").strip().lower() == "snapshot",
+        whole_transactions=whole_transactions,
         late_start_is_latest=options.choice(
             "startingOffsetsByTimestampStrategy", {"error": False, "latest": True}, False
         ),
@@ -169,6 +176,20 @@ def source_options(given: Mapping[str, str], *, streaming: bool | None) -> Sourc
         max_trigger_delay_s=_trigger_delay_s(options.get("maxTriggerDelay") or "15m"),
         columns=_column_options(options),
     )
+
+
+def _check_whole_transactions(client: ClientSettings, ending: Boundary) -> None:
+    if not client.servers:
+        raise OptionError(
+            "option wholeTransactions needs kafka.bootstrap.servers: each partition is uploaded on its own, "
+            "so the object store alone can hold part of a transaction"
+        )
+    if client.isolation_level == READ_UNCOMMITTED:
+        raise OptionError("option wholeTransactions conflicts with kafka.isolation.level=read_uncommitted")
+    if ending.offset != LATEST:
+        raise OptionError(
+            "option wholeTransactions ends at a snapshot: remove the ending offsets or timestamps"
+        )
 
 
 def segment_options(given: Mapping[str, str]) -> SegmentOptions:
@@ -204,7 +225,7 @@ def _column_options(options: Options) -> ColumnOptions:
         key=key,
         value=value,
         permissive=options.choice("decodeMode", {"failfast": False, "permissive": True}, False),
-        registry=_registry_settings(options) if key.subject or value.subject else None,
+        registry=registry_settings(options) if key.subject or value.subject else None,
     )
 
 
@@ -326,7 +347,8 @@ def _trigger_delay_s(text: str) -> float:
     return int(match[1]) * _SECONDS_PER_UNIT[match[2]]
 
 
-def _registry_settings(options: Options) -> RegistrySettings:
+def registry_settings(options: Options) -> RegistrySettings:
+    """Parse the `schema.registry.*` options. Raises OptionError."""
     try:
         urls = parse_urls(options.get("schema.registry.url") or "")
     except ValueError as error:

@@ -6,8 +6,10 @@ import logging
 import re
 from collections.abc import Iterable, Mapping
 
+from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.client.partitions import OffsetRange
 from pyspark_sealog.errors import DataLossError, OptionError, UnknownTopicError
+from pyspark_sealog.source.cuts import Cut
 from pyspark_sealog.source.logs import Log
 from pyspark_sealog.source.offsets import Offsets
 from pyspark_sealog.source.options import Boundary, SourceOptions
@@ -53,6 +55,15 @@ def resolve(
         return dict(boundary.offsets) | log.list_offsets(sentinels)
     assert boundary.offset is not None
     return log.list_offsets(dict.fromkeys(parts, boundary.offset))
+
+
+def take_snapshot(log: Log, options: SourceOptions, parts: Iterable[TopicPartition]) -> Cut:
+    """Return a snapshot of the topics of `parts`. It includes the partitions that were added since, unless assigned."""
+    assert isinstance(log, Cluster)
+    cut = Cut.of_snapshot(log.take_snapshot(part.topic for part in parts))
+    if options.assigned:
+        return cut.up_to({part: cut.ends[part] for part in options.assigned if part in cut.ends})
+    return cut
 
 
 def _check_partitions(parts: list[TopicPartition], listed: Iterable[TopicPartition], option: str) -> None:

@@ -15,28 +15,31 @@ from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
 from pyspark_sealog.errors import OptionError, UnknownTopicError
 from pyspark_sealog.source.columns import BatchBuilder
-from pyspark_sealog.source.logs import Log, find_uploaded, open_log
+from pyspark_sealog.source.cuts import Cut
+from pyspark_sealog.source.logs import Log, open_log
 from pyspark_sealog.source.offsets import (
     START_PREFIX,
     JsonOffsets,
     Offsets,
-    from_json,
-    rate_limited,
-    split_ranges,
-    to_json,
 )
 from pyspark_sealog.source.options import SourceOptions
-from pyspark_sealog.source.planning import find_partitions, readable_ranges, resolve
-from pyspark_sealog.source.task import RangePartition, read_partition
+from pyspark_sealog.source.planning import find_partitions, resolve, take_snapshot
+from pyspark_sealog.source.task import plan_tasks, read_partition
 from wire.client.metadata import EARLIEST, LATEST
 
 _INITIAL: Final[JsonOffsets] = {"$initial": {}}
 _ERROR_PREFIX: Final = "$error:"
 """Marks the entry of an offset that says why the query's start could not be resolved."""
+_PARTIAL: Final = "$partial"
+"""Marks an offset at which `maxOffsetsPerTrigger` has ended a batch before its snapshot."""
+_OPEN_TRANSACTION_POLL_S: Final = 1.0
+"""A transaction can end without moving any offset. While one is open, only a new snapshot shows whether it has."""
 
 
 class StreamReader(DataSourceStreamReader):
     """Reads micro-batches. An offset holds each partition's next offset to read: {"topic": {"0": 12}}.
+
+    With `wholeTransactions` it also lists the transactions that were skipped below those offsets; see `Cut`.
 
     Spark does not store the initial offset. It calls `initialOffset` again whenever it needs it, also after a restart,
     and `latest` would resolve differently each time. `initialOffset` therefore returns a constant, and the first
@@ -46,9 +49,11 @@ class StreamReader(DataSourceStreamReader):
     def __init__(self, options: SourceOptions, builder: BatchBuilder) -> None:
         self._options = options
         self._builder = builder
-        self._final_offsets: Offsets | None = None
+        self._final: Cut | None = None
         """Where the query ends under `Trigger.AvailableNow`."""
         self._last_batch_at = time.monotonic()
+        self._snapshot: Cut | None = None
+        self._snapshot_at = 0.0
         self._client: Log | None = None
         """Stays open, because Spark polls `latestOffset` many times per second."""
 
@@ -67,36 +72,58 @@ class StreamReader(DataSourceStreamReader):
     def initialOffset(self) -> JsonOffsets:
         return _INITIAL
 
-    def _starting_offsets(self) -> Offsets:
+    def _start(self) -> Cut:
         parts = find_partitions(self._log(), self._options, must_exist=True)
-        return resolve(self._log(), self._options, parts, self._options.starting, "starting")
+        if self._options.starting.offset == LATEST:
+            return self._latest()
+        return Cut(resolve(self._log(), self._options, parts, self._options.starting, "starting"))
 
-    def _first_offset(self, begin: Offsets, *, limited: bool) -> JsonOffsets:
+    def _first_offset(self, begin: Cut, *, limited: bool) -> JsonOffsets:
         """Return the end of the query's first batch. `limited` applies the options that bound a batch's size."""
-        if self._final_offsets is not None:
-            self._final_offsets = self._end_offsets()  # Otherwise `latest` could lie after the final offsets.
-        nonzero = {part: offset for part, offset in begin.items() if offset}
-        return to_json(self._batch_end(begin, limited)) | to_json(nonzero, START_PREFIX)
+        if self._final is not None:
+            self._final = self._latest()  # Otherwise `latest` could lie after the final offsets.
+        nonzero = begin.up_to({part: offset for part, offset in begin.ends.items() if offset})
+        return self._next_offset(begin.to_json(), limited=limited) | nonzero.to_json(START_PREFIX)
 
     def _next_offset(self, start: JsonOffsets, *, limited: bool) -> JsonOffsets:
         """Return the end of the batch that follows the one that ended at `start`."""
-        begin = from_json(start)
-        end = self._batch_end(begin, limited)
-        # Spark starts a batch whenever the JSON changes, so keep it as it is while there is nothing to read.
-        return start if end == begin else to_json(end)
-
-    def _batch_end(self, begin: Offsets, limited: bool) -> Offsets:
-        options = self._options
-        end = self._end_offsets() if self._final_offsets is None else self._final_offsets
-        if limited and (options.min_offsets_per_trigger or options.max_offsets_per_trigger):
-            new_parts = [part for part in end if part not in begin]
-            first = begin | self._log().list_offsets(dict.fromkeys(new_parts, EARLIEST))
-            if self._final_offsets is None and self._should_wait(first, end):
-                return begin
-            if options.max_offsets_per_trigger:
-                end = rate_limited(first, end, options.max_offsets_per_trigger)
+        options, begin = self._options, self._parse(start)
+        first, limit = begin.ends, options.max_offsets_per_trigger if limited else 0
+        may_wait = (
+            limited and options.min_offsets_per_trigger and self._final is None and _PARTIAL not in start
+        )
+        if may_wait or limit:
+            ends = self._final.ends if self._final else self._end_offsets()
+            first = first | self._log().list_offsets({part: EARLIEST for part in ends if part not in first})
+            if may_wait and self._should_wait(first, ends):
+                return start
         self._last_batch_at = time.monotonic()
-        return end
+        # A query that is behind finishes its snapshot first. If it took a new one for each batch, it might reach none.
+        target = self._final or (self._snapshot if _PARTIAL in start else None) or self._latest()
+        end = target.step_from(first, limit)
+        if end == begin:
+            return start  # Spark starts a batch whenever the JSON changes.
+        return end.to_json() | ({_PARTIAL: {}} if options.whole_transactions and end != target else {})
+
+    def _parse(self, offset: JsonOffsets, prefix: str = "") -> Cut:
+        cut = Cut.from_json(offset, prefix)
+        if cut.excluded and not self._options.whole_transactions:
+            raise OptionError(
+                "the checkpoint has skipped open transactions, which only wholeTransactions=true reads later; "
+                "keep that option"
+            )
+        return cut
+
+    def _latest(self) -> Cut:
+        """Return what the topics hold now. A snapshot is taken only if they may have changed since the last one."""
+        ends, known = self._end_offsets(), self._snapshot
+        if not self._options.whole_transactions:
+            return Cut(ends)
+        is_due = time.monotonic() - self._snapshot_at >= _OPEN_TRANSACTION_POLL_S
+        if known is None or known.ends != ends or (known.excluded and is_due):
+            known = self._snapshot = take_snapshot(self._log(), self._options, ends)
+            self._snapshot_at = time.monotonic()
+        return known
 
     def _should_wait(self, begin: Offsets, end: Offsets) -> bool:
         """Return whether the lag is below `minOffsetsPerTrigger` and `maxTriggerDelay` has not passed yet."""
@@ -116,14 +143,11 @@ class StreamReader(DataSourceStreamReader):
                     f"{key.removeprefix(_ERROR_PREFIX)}. The query has read nothing; "
                     "correct this and start it with a new checkpoint"
                 )
-        stop = from_json(end)
-        begin = (
-            dict.fromkeys(stop, 0) | from_json(end, START_PREFIX) if start == _INITIAL else from_json(start)
-        )
-        ranges = readable_ranges(self._log(), self._options, begin, stop)
-        pieces = split_ranges(ranges, self._options.min_partitions, self._options.max_records_per_partition)
-        uploaded = find_uploaded(self._log(), self._options, pieces)
-        return [RangePartition(piece, uploaded.get(piece)) for piece in pieces]
+        stop, begin = self._parse(end), self._parse(start)
+        if start == _INITIAL:
+            begin = self._parse(end, START_PREFIX)
+            begin = Cut(dict.fromkeys(stop.ends, 0) | begin.ends, begin.excluded)
+        return plan_tasks(self._log(), self._options, begin, stop)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_partition(self._options, self._builder, partition)
@@ -153,8 +177,8 @@ class RememberingReader(StreamReader):
             self._previous = self._next_offset(self._previous, limited=True)
             return self._previous
         try:
-            self._previous = self._first_offset(self._starting_offsets(), limited=False)
+            self._previous = self._first_offset(self._start(), limited=False)
         except (OptionError, UnknownTopicError) as error:
             # A query that resumes needs no start, and its options may describe partitions that have changed since.
-            self._previous = to_json(self._end_offsets()) | {f"{_ERROR_PREFIX}{error}": {}}
+            self._previous = self._latest().to_json() | {f"{_ERROR_PREFIX}{error}": {}}
         return self._previous

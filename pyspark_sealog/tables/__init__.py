@@ -1,4 +1,4 @@
-"""Keeps a topic as a Delta Lake or Apache Iceberg table. See docs/guides/tables.md."""
+"""Keeps topics as Delta Lake or Apache Iceberg tables. See docs/guides/tables.md."""
 
 from pyspark_sealog.name_clashes import require_own
 

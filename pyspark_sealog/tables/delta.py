@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import logging
+import math
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import ClassVar, Final
 
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import AnalysisException, PySparkException
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import functions as F
+from pyspark.sql import DataFrame
 
 from pyspark_sealog.errors import TableError
 from pyspark_sealog.tables.evolution import quoted
-from pyspark_sealog.tables.position import MARKER, Position
+from pyspark_sealog.tables.position import MARKER, Position, Version
 from pyspark_sealog.tables.table import Table, is_location
+from pyspark_sealog.tables.upserts import DELETED
 
 _log = logging.getLogger(__name__)
 
@@ -45,8 +49,8 @@ class DeltaTable(Table):
         "spark.databricks.delta.snapshotPartitions": "2",
     }
 
-    def __init__(self, spark: SparkSession, table: str) -> None:
-        super().__init__(spark, quoted("delta", table) if is_location(table) else table)
+    def _identifier(self, table: str) -> str:
+        return quoted("delta", table) if is_location(table) else table
 
     def exists(self) -> bool:
         try:
@@ -57,28 +61,43 @@ class DeltaTable(Table):
             return False
         return True
 
-    def position(self) -> Position | None:
+    def versions(self) -> Iterator[Version]:
+        oldest = math.inf
         for limit in (f"LIMIT {_RECENT_COMMITS}", ""):
-            history = self._spark.sql(f"DESCRIBE HISTORY {self._name} {limit}")
-            ours = F.col("userMetadata").startswith(MARKER)
-            commits = (
-                history.where(ours | (F.col("operation") == "RESTORE"))
-                .select("version", "operation", "userMetadata")
-                .collect()
-            )
-            if commits:
-                newest = max(commits, key=lambda commit: commit["version"])
+            history = self.spark.sql(f"DESCRIBE HISTORY {self.name} {limit}")
+            commits = history.select("version", "operation", "userMetadata").collect()
+            for version, operation, metadata in sorted(commits, reverse=True):
                 # RESTORE removes rows but keeps the history, so the positions before it no longer describe the table.
-                return (
-                    None if newest["operation"] == "RESTORE" else Position.from_json(newest["userMetadata"])
-                )
-        return None
+                if operation == "RESTORE":
+                    return
+                if version < oldest and (metadata or "").startswith(MARKER):
+                    oldest = version
+                    yield Version(version, Position.from_json(metadata))
 
     def first_batch(self) -> int:
         # Delta remembers transaction versions longer than history. No batch number exceeds the table's version.
-        return int(self._spark.sql(f"DESCRIBE HISTORY {self._name} LIMIT 1").collect()[0]["version"]) + 1
+        return int(self.spark.sql(f"DESCRIBE HISTORY {self.name} LIMIT 1").collect()[0]["version"]) + 1
 
     def commit(self, rows: DataFrame, position: Position) -> None:
+        with self._committing(position):
+            if DELETED in rows.columns:
+                self._upsert(self.name, rows)
+            else:
+                rows.writeTo(self.name).append()
+
+    def rewrite(self, convert: Callable[[DataFrame], DataFrame], position: Position) -> None:
+        detail = self.spark.sql(f"DESCRIBE DETAIL {self.name}").collect()[0]
+        writer = convert(self.read()).write.format("delta").mode("overwrite").option("overwriteSchema", True)
+        with self._committing(position):
+            writer.save(detail["location"], partitionBy=detail["partitionColumns"] or None)
+
+    def widens_in_place(self) -> bool:
+        # The job does not set this itself, because not all readers can open such a table.
+        properties = self.spark.sql(f"SHOW TBLPROPERTIES {self.name}").collect()
+        return ("delta.enableTypeWidening", "true") in map(tuple, properties)
+
+    @contextmanager
+    def _committing(self, position: Position) -> Iterator[None]:
         # MERGE takes no options, so these have to be settings of the session.
         settings = {
             "spark.databricks.delta.commitInfo.userMetadata": position.to_json(),
@@ -86,34 +105,29 @@ class DeltaTable(Table):
             "spark.databricks.delta.write.txnVersion": str(position.batch),
         }
         for name, value in settings.items():
-            self._spark.conf.set(name, value)
+            self.spark.conf.set(name, value)
         try:
-            if position.mode == "upsert":
-                self._upsert(self._name, rows)
-            else:
-                rows.writeTo(self._name).append()
+            yield
         except (PySparkException, Py4JJavaError) as error:
             _ignore_conflict(error)
         finally:
             for name in settings:
-                self._spark.conf.unset(name)
+                self.spark.conf.unset(name)
 
     def compact(self) -> None:
         try:
-            self._spark.sql(f"OPTIMIZE {self._name}")
+            self.spark.sql(f"OPTIMIZE {self.name}")
         except (PySparkException, Py4JJavaError) as error:
             _ignore_conflict(error)
 
     def _alter(self, clause: str) -> None:
-        if clause.startswith("ALTER COLUMN"):
-            properties = {
-                row[0]: row[1] for row in self._spark.sql(f"SHOW TBLPROPERTIES {self._name}").collect()
-            }
-            if properties.get("delta.enableTypeWidening") != "true":
-                raise TableError(
-                    f"the topic's schema needs {clause}. Not all Delta readers support that; if yours do, run "
-                    f"ALTER TABLE {self._name} SET TBLPROPERTIES ('delta.enableTypeWidening' = 'true')"
-                )
+        if clause.startswith("ALTER COLUMN") and not self.widens_in_place():
+            raise TableError(
+                f"the topic's schema needs {clause}. Not all Delta readers support that; if yours do, run "
+                f"ALTER TABLE {self.name} SET TBLPROPERTIES ('delta.enableTypeWidening' = 'true')"
+            )
+        if re.search(r"[ <]timestamp_ntz", clause):  # Only CREATE TABLE turns this feature on by itself.
+            super()._alter("SET TBLPROPERTIES ('delta.feature.timestampNtz' = 'supported')")
         super()._alter(clause)
 
 

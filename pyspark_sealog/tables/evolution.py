@@ -10,7 +10,13 @@ from pyspark.sql import types as T
 from pyspark_sealog.errors import TableError
 
 _WIDENINGS: Final = {("int", "bigint"), ("float", "double")}
-"""The type changes that both table formats can make without rewriting files."""
+
+
+def is_widening(old: T.DataType, new: T.DataType) -> bool:
+    """Return whether both table formats can make this change of type without rewriting files."""
+    if isinstance(old, T.DecimalType) and isinstance(new, T.DecimalType):
+        return old.scale == new.scale and old.precision < new.precision
+    return (old.simpleString(), new.simpleString()) in _WIDENINGS
 
 
 def quoted(*names: str) -> str:
@@ -47,9 +53,9 @@ def alterations(table: T.DataType, batch: T.DataType, path: tuple[str, ...] = ()
     elif isinstance(table, T.MapType) and isinstance(batch, T.MapType):
         yield from alterations(table.keyType, batch.keyType, (*path, "key"))
         yield from alterations(table.valueType, batch.valueType, (*path, "value"))
-    elif (old := table.simpleString(), new := batch.simpleString()) in _WIDENINGS:
-        yield f"ALTER COLUMN {quoted(*path)} TYPE {new}"
-    elif old != new and (new, old) not in _WIDENINGS:
+    elif is_widening(table, batch):
+        yield f"ALTER COLUMN {quoted(*path)} TYPE {batch.simpleString()}"
+    elif (old := table.simpleString()) != (new := batch.simpleString()) and not is_widening(batch, table):
         raise TableError(
             f"column {'.'.join(path)} is {old} in the table but {new} in the topic; "
             "check the format options, or use another table"

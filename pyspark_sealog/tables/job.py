@@ -1,206 +1,135 @@
-"""The loop that copies a topic to a table, one batch of offsets at a time.
-
-Each step reads the table's position, reads the following offsets with a batch query, and commits the rows together
-with the new position. A crash at any point leaves the table before or after that commit, so there is no checkpoint.
-"""
+"""Brings tables from one snapshot of their topics to the next, and reads them at a snapshot that they share."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+import uuid
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from pyspark.sql import DataFrame, SparkSession
-from pyspark.sql import functions as F
+from pyspark.sql import DataFrame
 
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.client.settings import client_settings
 from pyspark_sealog.errors import OptionError, TableError, UnknownTopicError
-from pyspark_sealog.source.offsets import Offsets, to_json
-from pyspark_sealog.source.options import source_options
-from pyspark_sealog.tables.position import Position, lag, next_batch
-from pyspark_sealog.tables.rows import Format, dead_letters, decode, table_rows
+from pyspark_sealog.source.cuts import Cut
+from pyspark_sealog.source.offsets import Offsets
+from pyspark_sealog.source.task import plan_tasks
+from pyspark_sealog.tables.position import Position, lag, latest_common
 from pyspark_sealog.tables.table import Table
+from pyspark_sealog.tables.writer import CommitConflictError, Progress, TableWriter
 from wire.client.metadata import EARLIEST, LATEST, TopicPartition
 
 MAX_CONFLICTS: Final = 10
-"""The job gives up after this many commits in a row that left the table's position unchanged."""
-_OWN_OPTIONS: Final = (
-    *("subscribe", "subscribePattern", "assign", "segments"),
-    *("columns", "includeHeaders", "keyFormat", "valueFormat", "decodeMode"),
-    *("startingOffsets", "startingTimestamp", "startingOffsetsByTimestamp"),
-    *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp"),
-    *("maxOffsetsPerTrigger", "minOffsetsPerTrigger", "kafka.isolation.level"),
-)
-
-
-@dataclass(frozen=True, slots=True)
-class JobSettings:
-    """What to read and how to write it. See docs/guides/tables.md.
-
-    Raises:
-        OptionError: An option is invalid, or is one that the job sets itself.
-    """
-
-    topic: str
-    options: Mapping[str, str]
-    """Options of the source, such as `kafka.bootstrap.servers` and `schema.registry.url`."""
-    mode: str = "append"
-    """`append` or `upsert`."""
-    key: Format = field(default_factory=Format)
-    value: Format = field(default_factory=Format)
-    max_offsets_per_batch: int = 1_000_000
-    compact_every: int = 20
-    """The number of batches between two compactions, or 0 for none."""
-    starting_offsets: Mapping[int, int] | None = None
-    """By partition, where to start if the table has no position."""
-
-    def __post_init__(self) -> None:
-        if self.mode not in ("append", "upsert"):
-            raise OptionError(f"the mode {self.mode!r} is not append or upsert")
-        given = {name.lower() for name in self.options}
-        for name in _OWN_OPTIONS:
-            if name.lower() in given:
-                raise OptionError(f"option {name} cannot be set, because the table job controls it")
-        source_options(self.read_options() | {"subscribe": self.topic}, streaming=False)
-
-    def read_options(self) -> dict[str, str]:
-        """Return the source's options, except for the partitions and offsets."""
-        formats = {"keyFormat": self.key.source_format, "valueFormat": self.value.source_format}
-        return {**self.options, **formats, "decodeMode": "permissive"}
-
-
-class Progress(NamedTuple):
-    """The result of one committed batch."""
-
-    position: Position
-    records: int
-    """The number of valid records, including tombstones."""
-    dead_letters: int
-    lag: int
-    """How many offsets the topic has after the position."""
+"""The job gives up after this many discarded commits in a row during which no table has advanced."""
 
 
 class TableJob:
-    """Keeps one table up to date. While it runs, no other thread may write Delta tables through the same session.
+    """Keeps tables up to date. All of them get a version for each snapshot, even those without new records.
 
-    Args:
-        spark: The session of both tables.
-        settings: What to read and how to write it.
-        table: The destination, which is created if necessary.
-        dead_letter_table: The destination of undecodable records, which is created for the first of them.
+    Raises:
+        OptionError: There is no writer, or the writers' topics are in different clusters.
     """
 
-    def __init__(
-        self, spark: SparkSession, settings: JobSettings, table: Table, dead_letter_table: Table
-    ) -> None:
-        self._spark = spark
-        self._settings = settings
-        self._table = table
-        self._dead_letter_table = dead_letter_table
-        self._position: Position | None = None
-        """The last position seen in the table. It may be stale, because `Table.commit` refuses a stale batch."""
+    def __init__(self, *writers: TableWriter) -> None:
+        if len({writer.settings.source().client.servers for writer in writers}) != 1:
+            raise OptionError("a job needs at least one table, and the same kafka.bootstrap.servers for all")
+        self._writers = writers
 
     def catch_up(self) -> Iterator[Progress]:
-        """Commit batches until the table has everything that was committed to the topic before this call.
+        """Commit batches until the tables have everything that was committed to their topics before this call.
 
         Raises:
-            TableError: The table does not match the topic or the settings, or other writers keep winning.
-            UnknownTopicError: The topic does not exist.
+            TableError: A table does not match its topic or its settings, or other writers keep winning.
+            UnknownTopicError: A topic does not exist.
+            DataLossError: Records were deleted before the job read them.
         """
-        settings, conflicts = self._settings, 0
-        topic_id, earliest, target = self._describe_topic()
-        if self._position is None or lag(self._position.offsets, target):
-            # Since the last call, the table may have been written by another job, rolled back or dropped.
-            self._position = self._stored_position(topic_id, target)
-        while True:
-            before = self._position
-            before.check_continues(settings.topic, topic_id, settings.mode)
-            start, end = next_batch(before.offsets, earliest, target, settings.max_offsets_per_batch)
-            if start == end:
-                return
-            position = Position(settings.topic, topic_id, settings.mode, before.batch + 1, end)
-            records, dead = self._write(start, position)
-            self._position = self._stored_position(topic_id, target)
-            conflicts = conflicts + 1 if self._position.offsets == before.offsets else 0
-            if conflicts >= MAX_CONFLICTS:
-                raise TableError(
-                    f"{conflicts} commits in a row were discarded; is another program writing the table?"
-                )
-            if self._position == position:
-                if settings.compact_every and position.batch % settings.compact_every == 0:
-                    self._compact()
-                yield Progress(position, records, dead, lag(end, self._describe_topic()[2]))
+        with Cluster(self._writers[0].settings.source().client) as cluster:
+            conflicts = 0
+            while not self._is_current(cluster):
+                positions = [writer.position for writer in self._writers]
+                try:
+                    yield from self._write_snapshot(cluster)
+                    return
+                except CommitConflictError as error:
+                    conflicts = conflicts + 1 if positions == [one.position for one in self._writers] else 0
+                    if conflicts >= MAX_CONFLICTS:
+                        raise TableError(f"{conflicts} commits in a row were discarded: {error}") from error
 
-    def _describe_topic(self) -> tuple[str, Offsets, Offsets]:
-        """Return the topic's id, log start offsets and last stable offsets."""
-        topic = self._settings.topic
-        with Cluster(client_settings(self._settings.options)) as cluster:
-            info = cluster.describe_topics([topic]).get(topic)
-            if info is None:
-                raise UnknownTopicError(f"topic {topic} does not exist at {cluster.settings.servers_text}")
-            parts = [TopicPartition(topic, index) for index in range(info.partitions)]
-            earliest = cluster.list_offsets(dict.fromkeys(parts, EARLIEST))
-            return str(info.topic_id), earliest, cluster.list_offsets(dict.fromkeys(parts, LATEST))
+    def _is_current(self, cluster: Cluster) -> bool:
+        """Return whether the last known positions need no new snapshot. An excluded transaction may end unnoticed."""
+        for writer in self._writers:
+            topic_id, latest = _offsets(cluster, writer.settings.topic, LATEST)
+            if writer.position is None or (writer.position.topic_id, writer.position.cut) != (
+                topic_id,
+                Cut(latest),
+            ):
+                return False
+        return self._share_a_snapshot()
 
-    def _stored_position(self, topic_id: str, latest: Offsets) -> Position:
-        """Return the table's position, or the one before the first batch."""
-        settings, table, batch = self._settings, self._table, 0
-        if table.exists():
-            # In this order, rows that another job commits in between come with a position.
-            has_rows = self._position is None and not table.is_empty()
-            if (position := table.position()) is not None:
-                return position
-            if settings.starting_offsets is not None:
-                batch = table.first_batch() - 1
-            elif has_rows or (self._position is not None and self._position.offsets):
-                raise TableError(
-                    "the table has rows, but its history does not say which offsets they cover. It was written by "
-                    "another program, restored, or its history has expired. Continue with --starting-offsets"
-                )
-        offsets = {
-            TopicPartition(settings.topic, index): at
-            for index, at in (settings.starting_offsets or {}).items()
-        }
-        if offsets and (set(offsets) != set(latest) or any(offsets[part] > latest[part] for part in latest)):
-            ends = json.dumps(to_json(latest)[settings.topic])
-            raise TableError(
-                f"--starting-offsets must list every partition, and not exceed the end offsets {ends}"
-            )
-        return Position(settings.topic, topic_id, settings.mode, batch, offsets)
+    def _share_a_snapshot(self) -> bool:
+        snapshots = {writer.position and writer.position.snapshot for writer in self._writers}
+        return len(snapshots) == 1 and None not in snapshots
 
-    def _write(self, start: Offsets, position: Position) -> tuple[int, int]:
-        """Write one batch, and return the numbers of valid and invalid records."""
-        settings = self._settings
-        upsert = settings.mode == "upsert"
-        decoded = decode(
-            self._read(start, position.offsets), settings.key, settings.value, upsert=upsert
-        ).persist()
-        try:
-            total, dead = decoded.agg(F.count("*"), F.count("error")).collect()[0]
-            rows = self._table.prepare(table_rows(decoded, upsert=upsert))
-            if dead:
-                # Dead letters go first. After a crash the batch is read again, and those that exist are skipped.
-                self._dead_letter_table.insert_missing(self._dead_letter_table.prepare(dead_letters(decoded)))
-            self._table.commit(rows, position)
-        finally:
-            decoded.unpersist()
-        return total - dead, dead
+    def _write_snapshot(self, cluster: Cluster) -> Iterator[Progress]:
+        # The positions are read first. The snapshot then has all that they have, whichever job committed them.
+        positions = []
+        for writer in self._writers:
+            topic_id, earliest = _offsets(cluster, writer.settings.topic, EARLIEST)
+            latest = cluster.list_offsets(dict.fromkeys(earliest, LATEST))
+            positions.append(writer.load_position(topic_id, earliest, latest))
+        if self._is_current(cluster):
+            return
+        topics = {one.topic: one for one in cluster.take_snapshot(position.topic for position in positions)}
+        for one in positions:
+            one.check_continues(one.topic, str(topics[one.topic].topic_id), one.mode, one.key_format)
+        targets = [Cut.of_snapshot([topics[position.topic]]) for position in positions]
+        if self._share_a_snapshot() and targets == [position.cut for position in positions]:
+            return
+        snapshot = uuid.uuid4().hex
+        for writer, position, target in zip(self._writers, positions, targets, strict=True):
+            yield from _advance(cluster, writer, position, target, snapshot)
 
-    def _read(self, start: Offsets, end: Offsets) -> DataFrame:
-        """The source fetches the latest registered schemas now, so they are not older than any of these records."""
-        parts = [part for part in start if start[part] < end[part]]
-        return (
-            self._spark.read.format("sealog")
-            .options(**self._settings.read_options())
-            .option("assign", json.dumps({self._settings.topic: [part.partition for part in parts]}))
-            .option("startingOffsets", json.dumps(to_json({part: start[part] for part in parts})))
-            .option("endingOffsets", json.dumps(to_json({part: end[part] for part in parts})))
-            .load()
+
+def _advance(
+    cluster: Cluster, writer: TableWriter, position: Position, target: Cut, snapshot: str
+) -> Iterator[Progress]:
+    while position.snapshot != snapshot:
+        # A partition that was added starts at 0, so that records which expired unread are reported as lost.
+        start = Cut(dict.fromkeys(target.ends, 0) | position.cut.ends, position.cut.excluded)
+        end = target.step_from(start.ends, writer.settings.max_offsets_per_batch)
+        tasks = plan_tasks(cluster, writer.settings.source(), start, end)
+        progress = writer.write(position, tasks, end, snapshot if end == target else None)
+        position = progress.position
+        yield progress._replace(lag=lag(end.ends, _offsets(cluster, position.topic, LATEST)[1]))
+
+
+def _offsets(cluster: Cluster, topic: str, sentinel: int) -> tuple[str, Offsets]:
+    """Return the topic's id, and its log start offsets (EARLIEST) or high watermarks (LATEST)."""
+    info = cluster.describe_topics([topic]).get(topic)
+    if info is None:
+        raise UnknownTopicError(f"topic {topic} does not exist at {cluster.settings.servers_text}")
+    wanted = {TopicPartition(topic, index): sentinel for index in range(info.partitions)}
+    return str(info.topic_id), cluster.list_offsets(wanted)
+
+
+class TableAtSnapshot(NamedTuple):
+    rows: DataFrame
+    version: int
+    """Delta Lake's version or Iceberg's snapshot id, with which any other engine reads the same rows."""
+    position: Position
+    """Has the `snapshot`, and the number of its records that are `dead_letters` and so missing from `rows`."""
+
+
+def read_common_snapshot(*tables: Table) -> list[TableAtSnapshot]:
+    """Read tables that one job writes, as of the latest snapshot that all of them have.
+
+    Together they hold all records of a transaction or none. See docs/guides/tables.md, "Whole transactions".
+
+    Raises:
+        TableError: The tables have no snapshot in common.
+    """
+    versions = latest_common([table.versions() if table.exists() else () for table in tables])
+    if versions is None:
+        raise TableError(
+            "the tables have no snapshot in common: one job must write all of them, and have caught up once"
         )
-
-    def _compact(self) -> None:
-        for table in (self._table, self._dead_letter_table):
-            if table.exists():
-                table.compact()
+    return [TableAtSnapshot(table.read(one.id), *one) for table, one in zip(tables, versions, strict=True)]

@@ -1,104 +1,156 @@
-"""Turns the source's records into table rows and dead letters. These functions only build query plans."""
+"""The Spark queries that turn records into table rows and dead letters."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
 
-from pyspark.sql import Column, DataFrame, Window
+import pyarrow as pa
+from pyspark.sql import Column, DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructType
+from pyspark.sql.types import StructField, StructType
 
-from pyspark_sealog.errors import OptionError, TableError
+from pyspark_sealog.errors import TableError
+from pyspark_sealog.formats.shapes import NULL, spark_type
+from pyspark_sealog.source.columns import BatchBuilder
+from pyspark_sealog.source.offsets import Offsets
+from pyspark_sealog.source.options import SourceOptions
+from pyspark_sealog.source.task import RangePartition, read_partition
+from pyspark_sealog.tables.decoding import RecordDecoder, evolve
 from pyspark_sealog.tables.evolution import quoted
+from pyspark_sealog.tables.layout import KEY, OWN_PREFIX, Layout
+from pyspark_sealog.tables.settings import TableSettings
+from pyspark_sealog.tables.upserts import DELETED, KEY_ID, KEY_TIMESTAMP
 
-FORMATS: Final = ("binary", "string", "json", "avro", "protobuf")
-RAW_KEY: Final = "_kafka_raw_key"
-DELETED: Final = "_kafka_tombstone"
-"""A column of upsert batches that is true for tombstones. Tables do not have it."""
-_RESERVED: Final = ("_kafka_key", RAW_KEY, "_kafka_partition", "_kafka_offset", "_kafka_timestamp", DELETED)
-"""The job's own columns. They have a prefix because Iceberg reserves names such as `_partition`."""
 _CORRUPT: Final = "_corrupt_record"
+_METADATA: Final = ("partition", "offset", "timestamp")
+_RESERVED: Final = (KEY, KEY_ID, KEY_TIMESTAMP, DELETED, *(OWN_PREFIX + name for name in _METADATA))
 
 
-@dataclass(frozen=True, slots=True)
-class Format:
-    """The format of keys or values. `schema` is a DDL string such as "id bigint, name string", for JSON only."""
+class Input(NamedTuple):
+    """Records that are not decoded yet. In each task, `read` turns the rows of `frame` into `RecordDecoder`'s input."""
 
-    name: str = "binary"
-    schema: str | None = None
-
-    def __post_init__(self) -> None:
-        if (self.name == "json") != (self.schema is not None):
-            raise OptionError("the format json needs a schema, and no other format takes one")
-
-    @property
-    def source_format(self) -> str:
-        """The value of the source's `keyFormat` or `valueFormat`."""
-        return "string" if self.name == "json" else self.name
+    frame: DataFrame
+    read: Callable[[Iterable[pa.RecordBatch]], Iterable[pa.RecordBatch]] = iter
 
 
-def decode(records: DataFrame, key: Format, value: Format, *, upsert: bool) -> DataFrame:
-    """Parse JSON, and set `error` for every record that cannot become a row.
+def from_topic(spark: SparkSession, options: SourceOptions, tasks: Sequence[RangePartition]) -> Input:
+    """Run the source's tasks in the process that decodes their records, so that the bytes never enter the JVM."""
 
-    Args:
-        records: The source's columns with `decodeMode=permissive`.
-        key: The format of the keys.
-        value: The format of the values.
-        upsert: Whether records need a key.
-    """
-    errors = [F.col("error")]
-    for side, raw, format_ in (("key", "rawKey", key), ("value", "rawValue", value)):
-        if format_.source_format == "string":
-            errors.append(F.when(~F.is_valid_utf8(F.col(raw).cast("string")), f"{side}: invalid UTF-8"))
-        if format_.schema is not None:
-            schema = f"{format_.schema}, {_CORRUPT} string"
-            parsed = f"parsed_{side}"
-            records = records.withColumn(
-                parsed, F.from_json(side, schema, {"columnNameOfCorruptRecord": _CORRUPT})
-            )
-            # from_json returns null for blank text, without marking it as corrupt.
-            invalid = F.col(parsed)[_CORRUPT].isNotNull() | (F.col(parsed).isNull() & F.col(raw).isNotNull())
-            errors.append(F.when(invalid, f"{side}: not a JSON object that matches the schema"))
-            records = records.withColumn(side, F.col(parsed).dropFields(_CORRUPT))
-    if upsert:
-        errors.append(F.when(F.col("rawKey").isNull(), "key: null, but upsert mode needs a key"))
-    return records.withColumn("error", F.coalesce(*errors)).drop("parsed_key", "parsed_value")
+    def read(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            for index in batch["id"].to_pylist():
+                yield from read_partition(options, BatchBuilder(options.columns), tasks[index])
+
+    return Input(spark.range(0, len(tasks), 1, len(tasks) or 1), read)
 
 
-def table_rows(decoded: DataFrame, *, upsert: bool) -> DataFrame:
-    """Return the valid records with one column per field of the value. For `upsert`, only the last one of each key.
+def from_dead_letters(letters: DataFrame) -> Input:
+    return Input(
+        letters.select("key", "value", *(F.col(OWN_PREFIX + name).alias(name) for name in _METADATA))
+    )
+
+
+class Batch(NamedTuple):
+    """Decoded records, and how many of them are `valid` and `invalid`."""
+
+    frame: DataFrame
+    layout: Layout
+    valid: int
+    invalid: int
+    example_error: str | None
+
+    def rows(self, settings: TableSettings) -> DataFrame:
+        """Return the valid records with one column per field of the value.
+
+        Raises:
+            TableError: A field has the name of one of the job's own columns.
+        """
+        columns, value_type = [], self.frame.schema["value"].dataType
+        if isinstance(value_type, StructType):
+            if reserved := [name for name in value_type.names if name.lower() in _RESERVED]:
+                raise TableError(f"the value has a field {reserved[0]}, but that column name is reserved")
+            columns += [F.col(quoted("value", name)).alias(name) for name in value_type.names]
+        elif self.layout.value != NULL or not settings.value.is_self_describing:
+            columns.append(F.col("value"))
+        if self.layout.key != NULL or not settings.key.is_self_describing:
+            columns.append(F.col("key").alias(KEY))
+        columns += _metadata()
+        if settings.is_keyed:
+            columns += [F.col("key_id").alias(KEY_ID), F.col("timestamp").alias(KEY_TIMESTAMP)]
+            columns.append(F.col("value").isNull().alias(DELETED))
+        return self.frame.where("error IS NULL").select(*columns)
+
+    def dead_letters(self, topic: str, topic_id: str) -> DataFrame:
+        """Return the invalid records with their original bytes."""
+        raw = F.col("raw_key").alias("key"), F.col("raw_value").alias("value")
+        origin = F.lit(topic).alias("topic"), F.lit(topic_id).alias("topic_id")
+        return self.frame.where("error IS NOT NULL").select("error", *raw, *origin, *_metadata())
+
+
+@contextmanager
+def decoded(records: Input, settings: TableSettings, layout: Layout) -> Iterator[Batch]:
+    """Decode records into `layout`, or a wider one if they need it. Spark caches them until the block ends.
 
     Raises:
-        TableError: A field has the name of one of the job's own columns.
+        TableError: The job cannot store the schema of a record.
     """
-    valid = decoded.where("error IS NULL")
-    value_type = decoded.schema["value"].dataType
-    fields = [F.col("value")]
-    if isinstance(value_type, StructType):
-        if reserved := [name for name in value_type.names if name.lower() in _RESERVED]:
-            raise TableError(f"the value has a field {reserved[0]}, but that column name is reserved")
-        fields = [F.col(quoted("value", name)).alias(name) for name in value_type.names]
-    columns = [*fields, F.col("key").alias("_kafka_key"), *_metadata()]
-    if not upsert:
-        return valid.select(*columns)
-    # Offsets order a key within a partition. Only a key that has moved to another partition needs timestamps.
-    by_key = valid.repartition("rawKey")
-    in_partition = _first(by_key, ["rawKey", "partition"], [F.desc("offset")])
-    latest = _first(in_partition, ["rawKey"], [F.desc("timestamp"), F.desc("partition")])
-    return latest.select(*columns, F.col("rawKey").alias(RAW_KEY), F.col("rawValue").isNull().alias(DELETED))
+    while True:
+        frame = _decode(records, settings, layout).persist()
+        try:
+            summary = frame.agg(F.count("*"), F.count("error"), F.min("error"), F.collect_set("findings"))
+            total, invalid, error, reports = summary.collect()[0]
+            wider = evolve(settings, layout, map(bytes, reports))
+            if wider == layout:
+                yield Batch(frame, layout, total - invalid, invalid, error)
+                return
+        finally:
+            frame.unpersist()
+        layout = wider
 
 
-def dead_letters(decoded: DataFrame) -> DataFrame:
-    """Return the invalid records with their original bytes."""
-    columns = ("error", F.col("rawKey").alias("key"), F.col("rawValue").alias("value"), "topic")
-    return decoded.where("error IS NOT NULL").select(*columns, *_metadata())
+def _decode(records: Input, settings: TableSettings, layout: Layout) -> DataFrame:
+    json_schemas: dict[str, Any] = {
+        side: records.frame.select(F.from_json(F.lit(""), format_.schema)).schema[0].dataType
+        for side, format_ in (("key", settings.key), ("value", settings.value))
+        if format_.schema is not None
+    }
+    keep_envelope = [
+        side
+        for side, schema in json_schemas.items()
+        if "payload" in schema.names and set(schema.names) <= {"schema", "payload"}
+    ]
+    decoder, read = RecordDecoder(settings, layout, keep_envelope), records.read
+    output = spark_type(decoder.output)
+    assert isinstance(output, StructType)
+    frame = records.frame.mapInArrow(lambda batches: map(decoder.decode, read(batches)), output)
+    for side, schema in json_schemas.items():
+        parsed = F.from_json(side, schema.add(_CORRUPT, "string"), {"columnNameOfCorruptRecord": _CORRUPT})
+        error = F.when(
+            F.col(side)[_CORRUPT].isNotNull(), f"{side}: the JSON object does not match the schema"
+        )
+        frame = frame.withColumn(side, parsed).withColumns(
+            {"error": F.coalesce("error", error), side: F.col(side).dropFields(_CORRUPT)}
+        )
+    return frame
+
+
+def converted(rows: DataFrame, old: Layout, new: Layout) -> DataFrame:
+    """Return a table's rows in a wider layout."""
+    fields = [StructField(field.name, spark_type(field.shape)) for field in new.columns()]
+    fields += [rows.schema[name] for name in old.other_columns(rows.columns, new)]
+    return rows.mapInArrow(lambda batches: (old.convert(batch, new) for batch in batches), StructType(fields))
+
+
+def is_below(topic_id: str, offsets: Offsets) -> Column:
+    """Select the dead letters or remembered deletes of this topic that lie below `offsets`.
+
+    Both are written ahead of the table's commit, and they outlive a table that is dropped or rolled back.
+    """
+    ends = ", ".join(f"{part.partition}, {offset}L" for part, offset in offsets.items())
+    return (F.col("topic_id") == topic_id) & F.expr(f"_kafka_offset < map({ends})[_kafka_partition]")
 
 
 def _metadata() -> list[Column]:
-    return [F.col(name).alias(f"_kafka_{name}") for name in ("partition", "offset", "timestamp")]
-
-
-def _first(frame: DataFrame, group: list[str], order: list[Column]) -> DataFrame:
-    rank = F.row_number().over(Window.partitionBy(*group).orderBy(*order))
-    return frame.withColumn("rank", rank).where("rank = 1").drop("rank")
+    return [F.col(name).alias(OWN_PREFIX + name) for name in _METADATA]

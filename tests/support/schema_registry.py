@@ -39,6 +39,8 @@ class StubRegistry(ThreadingHTTPServer):
     def look_up(self, path: list[str]) -> tuple[int, dict[str, Any]]:
         if self.failures:
             return self.failures.pop(0), {"message": "injected failure"}
+        if path[0] not in ("schemas", "subjects"):
+            return 404, {"error_code": 404, "message": "HTTP 404 Not Found"}
         if path[0] == "schemas":
             found = [schema for schema in self.schemas if schema["id"] == int(path[2])]
             return (200, found[0]) if found else (404, {"error_code": 40403, "message": "Schema not found"})
@@ -57,7 +59,7 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         schema = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        if schema["schemaType"] == "AVRO":
+        if schema.get("schemaType") == "AVRO":
             del schema["schemaType"]  # The API leaves out the default.
         schema_id = len(self.server.schemas) + 1
         self.server.schemas.append(schema | {"id": schema_id, "subject": self.path.split("/")[2]})

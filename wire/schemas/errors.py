@@ -13,5 +13,9 @@ class SchemaError(FormatError):
     """A schema does not exist in the registry, is invalid, or cannot be represented by its reader."""
 
 
+class UnknownSchemaError(SchemaError):
+    """The registry answers that it has no such schema id, subject or version."""
+
+
 class DecodeError(FormatError):
     """A key or value is not valid in its format."""

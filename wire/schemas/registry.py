@@ -15,7 +15,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from wire.client.backoff import Backoff
-from wire.schemas.errors import RegistryError, SchemaError
+from wire.schemas.errors import RegistryError, SchemaError, UnknownSchemaError
 from wire.schemas.settings import RegistrySettings
 
 _NOT_FOUND_CODES: Final = (40401, 40402, 40403)
@@ -48,7 +48,8 @@ class Registry:
     """Looks up schemas.
 
     Raises:
-        SchemaError: From any method, if the registry answers that the schema does not exist.
+        UnknownSchemaError: From any method, if the registry answers that the schema does not exist.
+        SchemaError: From any method, if the schema refers to one that does not exist.
         RegistryError: From any method, for every other failure.
     """
 
@@ -79,7 +80,10 @@ class Registry:
                     collect(child)
                     texts[reference["name"]] = child["schema"]
 
-        collect(response)
+        try:
+            collect(response)
+        except UnknownSchemaError as error:
+            raise SchemaError(f"the schema has a broken reference: {error}") from error
         return Schema(
             (response.get("schemaType") or "AVRO").lower(), response["schema"], tuple(texts.items())
         )
@@ -99,7 +103,7 @@ class Registry:
                     return response
                 # A 404 without these codes comes from a proxy or a wrong URL, and must not condemn a record.
                 if status == 404 and response.get("error_code") in _NOT_FOUND_CODES:
-                    raise SchemaError(f"{what} is not in the schema registry")
+                    raise UnknownSchemaError(f"{what} is not in the schema registry")
                 problem = f"HTTP {status}: {body[:200].decode(errors='replace')}"
                 if status not in _RETRIABLE_STATUSES:
                     break

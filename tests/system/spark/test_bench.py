@@ -29,8 +29,10 @@ def test_the_benchmark_reports_rates_and_commit_times(
     assert [row[0] for row in rates.rows] == [
         workload.OURS,
         workload.CONNECTOR[SEALOG],
+        workload.WHOLE,
         "the input to noop",
     ]
+    assert all(min(rates) > 0 for rates in result.raw["Avro to Delta"].values())
     assert len(commits) == len(workload.TINY["delays_ms"])
     for table in commits:
         for _, _, commit_ms, _, job_s in table.rows:

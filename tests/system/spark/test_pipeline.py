@@ -7,13 +7,15 @@ from collections.abc import Callable
 from functools import cache
 from pathlib import Path
 
+import duckdb
 import pandas as pd
 import pytest
 from click.testing import CliRunner
 
 from examples.pipeline.__main__ import main
-from examples.pipeline.audit import compare
+from examples.pipeline.audit import check_ledger, compare
 from examples.pipeline.tables import END, expected_delays, flights, table
+from examples.pipeline.transfers import balance
 from tests.support.broker_process import CHECKOUT
 from tests.support.toolchains import require_program
 from tests.system.spark.harness.jars import delta_jars
@@ -63,6 +65,22 @@ def test_a_wrong_result_fails_the_audit(fault: Callable[..., list[pd.DataFrame]]
     assert not all(check.passed for check in compare(frame, *fault(*found)))
 
 
+@pytest.mark.parametrize(
+    ("credits", "passed"),
+    [
+        ("('a', 5, false)", True),
+        ("('b', 5, false)", False),
+        ("('a', 4, false)", False),
+        ("('a', 5, true)", False),
+    ],
+)
+def test_a_torn_or_cancelled_transfer_fails_the_audit(credits: str, passed: bool) -> None:
+    with duckdb.connect() as connection:
+        for name, rows in (("debits", "('a', 5, false)"), ("credits", credits)):
+            connection.execute(f"CREATE VIEW {name} (transfer, miles, cancelled) AS VALUES {rows}")
+        assert check_ledger([balance(connection)]).passed == passed
+
+
 def test_a_missing_java_is_reported_before_anything_starts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", "")
     monkeypatch.delenv("JAVA_HOME", raising=False)
@@ -87,5 +105,5 @@ def test_the_pipeline_passes_its_audit_after_two_kills(tmp_path: Path) -> None:
     assert run.returncode == 0, run.stdout + run.stderr
     assert "Spark killed (SIGKILL)" in run.stdout
     assert "broker killed (SIGKILL)" in run.stdout
-    assert len(re.findall("^ok ", run.stdout, re.MULTILINE)) == 4
+    assert len(re.findall("^ok ", run.stdout, re.MULTILINE)) == 5
     assert picture.read_bytes().startswith(b"\x89PNG")

@@ -16,7 +16,8 @@ from storage.tiered.reader import RemoteLog, list_topics
 from storage.tiered.store import DirectoryStore
 from tests.support.broker_process import BrokerProcess
 from tests.system.spark.harness.topics import Topics, wait_until
-from tests.system.spark.harness.without_jvm import batch_reader, read_numbers
+from tests.system.spark.harness.without_jvm import batch_reader, read_numbers, stream_reader
+from tests.system.spark.tables.readers import TIMEOUT_S, begin, transact
 from wire.client.metadata import LATEST_TIERED, TopicPartition
 
 
@@ -153,3 +154,21 @@ def test_a_damaged_or_missing_object_is_an_error(topic: str, bucket: Path) -> No
 def test_invalid_options_are_explained(options: dict[str, str], error: type[Exception], message: str) -> None:
     with pytest.raises(error, match=message):
         read({"subscribe": "t", **options})
+
+
+def test_a_snapshot_applies_to_records_that_are_uploaded_after_it(
+    broker: BrokerProcess, topics: Topics, topic: str
+) -> None:
+    transact(broker.address, topic, [(0, None, b"100")], commit=False)
+    slow = begin(broker.address, topic, [(0, None, b"36")])
+    transact(broker.address, topic, [(0, None, b"35")])
+    store = {"remoteStorage": broker.data / "remote", "startingOffsets": "earliest"}
+    reader = stream_reader(topics.options(subscribe=topic, wholeTransactions=True, **store))
+    end = reader.latestOffset(reader.initialOffset(), reader.getDefaultReadLimit())
+    slow.commit_transaction(TIMEOUT_S)
+    with LayoutClient(broker.address) as client:
+        client.seal(topic, 0)
+    wait_until("the upload", lambda: manifest_in(broker.data / "remote", topic).partitions[0].end == 38)
+    assert read_numbers(reader, reader.partitions(reader.initialOffset(), end)) == [*range(36)]
+    assert read_numbers(reader, reader.partitions(end, {topic: {"0": 38}})) == [36]
+    reader.stop()

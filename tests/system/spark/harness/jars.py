@@ -4,10 +4,9 @@ import os
 
 import pyspark
 
-from bench.systems.java import CACHE, jars
-from bench.systems.spark import connector_jars
+from bench.systems.java import CACHE
+from bench.systems.spark import all_jars, spark_jars
 from pyspark_sealog.tables.__main__ import TABLE_FORMATS, session_settings
-from tests.support.broker_process import CHECKOUT
 
 TABLE_FORMAT = os.environ.get("SEALOG_TABLE_FORMAT", "delta")
 """The format of the table tests. Iceberg has no runtime for the default PySpark, so test_versions.py sets this."""
@@ -16,8 +15,7 @@ _DEFAULT_VERSION = pyspark.__version__.startswith("4.2.")
 
 def delta_jars() -> str:
     """Return the jars of Delta Lake for the default PySpark, as a value for `spark.jars`."""
-    folder = jars(CHECKOUT / "tests" / "support" / "spark" / "delta" / "pom.xml", CACHE / "delta")
-    return ",".join(map(str, sorted(folder.glob("*.jar"))))
+    return ",".join(map(str, spark_jars("delta")))
 
 
 def runtime_setting() -> tuple[str, str]:
@@ -31,5 +29,5 @@ def shared_session_settings() -> dict[str, str]:
         return {}
     settings = session_settings(TABLE_FORMATS[TABLE_FORMAT], dict([runtime_setting()]), pyspark.__version__)
     if _DEFAULT_VERSION:
-        settings["spark.jars"] = ",".join([settings["spark.jars"], *map(str, connector_jars())])
+        settings["spark.jars"] = ",".join(map(str, all_jars()))
     return settings

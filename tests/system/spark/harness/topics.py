@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
+from confluent_kafka.admin import AdminClient, NewPartitions
+
 from bench.systems.admin_clients import LayoutClient
 from broker.admin.topics import delete_topic
 from pyspark_sealog.client.cluster import Cluster
@@ -57,6 +59,10 @@ class Topics(Cluster):
         name = f"{prefix}-{uuid.uuid4().hex[:12]}"
         self.create_topic(name, partitions, {"retention.ms": "-1"} | configs)
         return name
+
+    def add_partitions(self, topic: str, total: int) -> None:
+        admin = AdminClient({"bootstrap.servers": self.settings.servers_text})
+        admin.create_partitions([NewPartitions(topic, total)])[topic].result(self.settings.api_timeout_s)
 
     def delete(self, topic: str) -> None:
         blocking.run(delete_topic(self.client, topic))

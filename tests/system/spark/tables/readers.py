@@ -50,14 +50,21 @@ def transact(
     commit: bool = True,
 ) -> None:
     """Write (partition, key, value) records in one transaction."""
-    producer = Producer({"bootstrap.servers": bootstrap, "transactional.id": uuid.uuid4().hex})
+    producer = begin(bootstrap, topic, records)
+    (producer.commit_transaction if commit else producer.abort_transaction)(TIMEOUT_S)
+
+
+def begin(bootstrap: str, topic: str, records: Iterable[tuple[int, bytes | None, bytes | None]]) -> Producer:
+    """Like `transact`, but leave the transaction open."""
+    settings = {"transactional.id": uuid.uuid4().hex, "transaction.timeout.ms": 600_000}
+    producer = Producer({"bootstrap.servers": bootstrap, **settings})
     producer.init_transactions(TIMEOUT_S)
     producer.list_topics(topic, TIMEOUT_S)
     producer.begin_transaction()
     for partition, key, value in records:
         producer.produce(topic, value, key, partition)
     assert producer.flush(TIMEOUT_S) == 0
-    (producer.commit_transaction if commit else producer.abort_transaction)(TIMEOUT_S)
+    return producer
 
 
 def consume(bootstrap: str, topic: str, partitions: int) -> list[tuple[Any, ...]]:

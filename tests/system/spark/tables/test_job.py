@@ -1,51 +1,24 @@
 """The table job in the shared Spark session. Independent readers check its tables against a stock consumer."""
 
 import json
-import os
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
-from click.testing import CliRunner
 from pyspark.sql import DataFrame, SparkSession
 
 from pyspark_sealog.errors import TableError
-from pyspark_sealog.tables.__main__ import TABLE_FORMATS, main
-from pyspark_sealog.tables.job import JobSettings, TableJob
+from pyspark_sealog.tables.job import TableJob
 from pyspark_sealog.tables.position import Position
-from pyspark_sealog.tables.rows import Format
+from pyspark_sealog.tables.settings import Format, TableSettings
+from pyspark_sealog.tables.writer import TableWriter
 from tests.support.schema_registry import avro_record, framed, record_schema, register, stub_registry
-from tests.system.spark.harness.jars import TABLE_FORMAT, runtime_setting
+from tests.system.spark.harness.jars import TABLE_FORMAT
 from tests.system.spark.harness.topics import Topics
+from tests.system.spark.tables.jobs import Crash, TableClass, catch_up, new_job, run_command
 from tests.system.spark.tables.readers import RECORD_COLUMNS, consume, count_files, read_table, transact
-
-TableClass = TABLE_FORMATS[TABLE_FORMAT]
-
-
-class Crash(Exception):
-    """Stands for the death of the driver."""
-
-
-def new_job(spark: SparkSession, folder: Path, settings: JobSettings) -> TableJob:
-    return TableJob(
-        spark, settings, TableClass(spark, f"{folder}/table"), TableClass(spark, f"{folder}/dead")
-    )
-
-
-def catch_up(job: TableJob) -> list[tuple[int, int, int]]:
-    return [(progress.records, progress.dead_letters, progress.lag) for progress in job.catch_up()]
-
-
-def run_command(bootstrap: str, topic: str, folder: Path, *flags: str) -> str:
-    """Run the command in the shared session until it has caught up, and return its output."""
-    arguments = ["--topic", topic, "--table", f"{folder}/table", "--bootstrap-server", bootstrap, "--once"]
-    arguments += ["--format", TABLE_FORMAT, "--conf", "=".join(runtime_setting()), *flags]
-    with patch.object(SparkSession, "stop"), patch.dict(os.environ):
-        result = CliRunner().invoke(main, arguments, catch_exceptions=False)
-    assert result.exit_code == 0, result.output
-    return result.stdout
 
 
 def test_append_has_each_committed_record_once_although_two_jobs_write(
@@ -66,9 +39,10 @@ def test_append_has_each_committed_record_once_although_two_jobs_write(
             super().commit(rows, position)
 
     tables = OvertakenTable(spark, f"{tmp_path}/table"), TableClass(spark, f"{tmp_path}/dead")
-    assert catch_up(TableJob(spark, JobSettings(topic, topics.options()), *tables)) == []
+    assert catch_up(TableJob(TableWriter(TableSettings(topic, topics.options()), *tables))) == []
     assert outputs == [
-        "batch 1: 3 records, 0 dead letters, lag 4\nbatch 2: 3 records, 0 dead letters, lag 0\n"
+        "t batch 1: 3 records, 0 dead letters, lag 4, between snapshots\n"
+        "t batch 2: 3 records, 0 dead letters, lag 0\n"
     ]
     assert count_files(tmp_path / "table") == 1, "the second batch triggers a compaction"
     expected = consume(bootstrap, topic, 2)
@@ -81,7 +55,7 @@ def test_upsert_applies_tombstones_and_writes_dead_letters_once_despite_a_crash(
     spark: SparkSession, topics: Topics, tmp_path: Path
 ) -> None:
     bootstrap, topic = topics.settings.servers_text, topics.create(2)
-    settings = JobSettings(
+    settings = TableSettings(
         topic, topics.options(), "upsert", Format("string"), Format("json", "n int, tags array<string>")
     )
 
@@ -130,7 +104,7 @@ def test_the_table_follows_an_avro_schema_that_evolves(
     address = record_schema("Address", city="string", zip=("string", "none"))
     second = record_schema("Order", id="long", to=address, amount=("double", 1.5))
     with stub_registry() as registry:
-        settings = JobSettings(
+        settings = TableSettings(
             topic, topics.options() | {"schema.registry.url": registry.url}, value=Format("avro")
         )
         job = new_job(spark, tmp_path, settings)
@@ -146,7 +120,7 @@ def test_the_table_follows_an_avro_schema_that_evolves(
         assert catch_up(job) == [(2, 0, 0)]
     assert read_table(tmp_path / "table", 'id, note, "to".city, "to".zip, amount') == [
         (1, "old", "Oslo", None, None),
-        (2, None, "Rome", "none", 1.5),
+        (2, "dropped", "Rome", None, None),
         (3, None, "Bern", "3000", 9.0),
     ]
 
@@ -158,8 +132,8 @@ def test_a_table_with_rows_of_unknown_origin_needs_starting_offsets(
     topic = topics.create()
     topics.append_numbers(topic, range(3))
     table = TableClass(spark, f"{tmp_path}/table")
-    table.insert_missing(table.prepare(spark.sql("SELECT 0 AS _kafka_partition, 0L AS _kafka_offset")))
-    settings = JobSettings(topic, topics.options())
+    table.append(spark.sql("SELECT 0 AS _kafka_partition, 0L AS _kafka_offset"))
+    settings = TableSettings(topic, topics.options())
     with pytest.raises(TableError, match="Continue with --starting-offsets"):
         catch_up(new_job(spark, tmp_path, settings))
     assert catch_up(new_job(spark, tmp_path, replace(settings, starting_offsets={0: 1}))) == [(2, 0, 0)]
@@ -176,8 +150,8 @@ def test_a_batch_that_changes_no_row_advances_the_position(
     transact(bootstrap, topic, [(0, b"unknown", None)], commit=mode == "upsert")
     flags = ["--mode", mode, "--max-offsets-per-batch", "1"]
     assert run_command(bootstrap, topic, tmp_path, *flags).splitlines() == [
-        "batch 1: 0 records, 0 dead letters, lag 1",
-        f"batch 2: {int(mode == 'upsert')} records, 0 dead letters, lag 0",
+        "t batch 1: 0 records, 0 dead letters, lag 1, between snapshots",
+        f"t batch 2: {int(mode == 'upsert')} records, 0 dead letters, lag 0",
     ]
     assert run_command(bootstrap, topic, tmp_path, *flags) == "no new records, lag 0\n"
     assert read_table(tmp_path / "table", "_kafka_offset") == []
@@ -201,7 +175,9 @@ def test_protobuf_keys_and_values_are_upserted_while_their_schema_evolves(
             transact(bootstrap, topic, [(0, *record)])
 
         options = topics.options() | {"schema.registry.url": registry.url}
-        job = new_job(spark, tmp_path, JobSettings(topic, options, "upsert", *[Format("protobuf")] * 2))
+        job = new_job(
+            spark, tmp_path, TableSettings(topic, options, "upsert", *[Format("protobuf")] * 2, rewrite=False)
+        )
         first = schema("value", "int32 n = 1;")
         write(1, first, b"\x08\x01")
         write(2, first, b"\x08\x02")
@@ -209,10 +185,12 @@ def test_protobuf_keys_and_values_are_upserted_while_their_schema_evolves(
         assert catch_up(job) == [(2, 1, 0)]
         write(1, schema("value", "int64 n = 1; string note = 2;"), b"\x08\x03\x12\x02hi")
         if TABLE_FORMAT == "delta":
-            with pytest.raises(TableError, match="enableTypeWidening") as refusal:
+            with pytest.raises(TableError, match=r"changes value\.n from int to bigint.*--no-rewrite"):
                 catch_up(job)
             assert read_table(tmp_path / "table", "_kafka_key.id, n") == [(1, 1), (2, 2)]
-            spark.sql(str(refusal.value).partition("run ")[2])
+            spark.sql(
+                f"ALTER TABLE delta.`{tmp_path}/table` SET TBLPROPERTIES (delta.enableTypeWidening = true)"
+            )
         assert catch_up(job) == [(1, 0, 0)]
     if TABLE_FORMAT == "delta":  # The deltalake package cannot read a table with widened types.
         table = spark.read.format("delta").load(f"{tmp_path}/table")
@@ -234,12 +212,7 @@ def test_a_running_job_notices_that_its_table_was_rolled_back(
         spark.conf.set("spark.sql.catalog.named.type", "hadoop")
         spark.conf.set("spark.sql.catalog.named.warehouse", str(tmp_path))
         name = f"named.db.{name}"
-    job = TableJob(
-        spark,
-        JobSettings(topic, topics.options()),
-        TableClass(spark, name),
-        TableClass(spark, f"{name}_dead"),
-    )
+    job = TableJob(TableWriter(TableSettings(topic, topics.options()), TableClass(spark, name)))
     for number in range(2):
         topics.append_numbers(topic, [number])
         assert catch_up(job) == [(1, 0, 0)]
@@ -252,7 +225,7 @@ def test_a_running_job_notices_that_its_table_was_rolled_back(
         spark.sql(f"RESTORE TABLE {name} TO VERSION AS OF 1")
         with pytest.raises(TableError, match="Continue with --starting-offsets"):
             catch_up(job)
-        settings = JobSettings(topic, topics.options(), starting_offsets={0: 1})
+        settings = TableSettings(topic, topics.options(), starting_offsets={0: 1})
         tables = TableClass(spark, name), TableClass(spark, f"{name}_dead")
-        assert catch_up(TableJob(spark, settings, *tables)) == [(2, 0, 0)]
+        assert catch_up(TableJob(TableWriter(settings, *tables))) == [(2, 0, 0)]
     assert sorted(row["_kafka_offset"] for row in spark.table(name).collect()) == [0, 1, 2]

@@ -6,7 +6,7 @@ import pytest
 from tests.support.schema_registry import apicurio_registry, stub_registry
 
 
-@pytest.fixture(scope="package", params=["stub", pytest.param("apicurio", marks=pytest.mark.soak)])
+@pytest.fixture(scope="session", params=["stub", pytest.param("apicurio", marks=pytest.mark.soak)])
 def url(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """The URL of a schema registry."""
     if request.param == "stub":

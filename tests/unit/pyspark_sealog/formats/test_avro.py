@@ -38,7 +38,7 @@ def test_types_map_to_spark_types(url: str, topic: str) -> None:
     assert column(builder, "value", record, None) == [expected, None]
 
 
-def test_each_branch_of_a_union_has_its_own_member(url: str, topic: str) -> None:
+def test_each_branch_of_a_union_is_named_by_its_type(url: str, topic: str) -> None:
     schema = record_schema(
         "R", u=["null", "double", "long", record_schema("A", n="int"), record_schema("B", n="int")]
     )
@@ -47,10 +47,10 @@ def test_each_branch_of_a_union_has_its_own_member(url: str, topic: str) -> None
     records = [avro_record(schema_id, schema, {"u": value}) for value in values]
     rows = column(new_builder(url, topic, valueFormat="avro"), "value", *records)
     assert [{name: value for name, value in row["u"].items() if value is not None} for row in rows] == [
-        {"member0": 0.5},
-        {"member1": 2**60 + 1},
-        {"member2": {"n": 1}},
-        {"member3": {"n": 2}},
+        {"double": 0.5},
+        {"long": 2**60 + 1},
+        {"A": {"n": 1}},
+        {"B": {"n": 2}},
     ]
 
 
@@ -75,6 +75,17 @@ def test_a_version_that_is_registered_during_a_query_is_read(url: str, topic: st
     assert column(builder, "value", record) == [{"id": 7}]
 
 
+def test_old_branches_are_promoted_and_a_new_required_field_is_null(url: str, topic: str) -> None:
+    old = record_schema("Order", a=["int", "long"], b="int")
+    schema_id = register(url, f"{topic}-value", old)
+    nested = (record_schema("Inner", raw=("bytes", "x"), u=["int", "string"]), {"u": 5})
+    register(url, f"{topic}-value", record_schema("Order", a="long", b=["string", "long"], c="int", d=nested))
+    records = [avro_record(schema_id, old, {"a": a, "b": 2}) for a in (1, 2**40)]
+    rest = {"b": {"string": None, "long": 2}, "c": None, "d": {"raw": b"x", "u": {"int": 5, "string": None}}}
+    rows = column(new_builder(url, topic, valueFormat="avro"), "value", *records)
+    assert rows == [{"a": 1, **rest}, {"a": 2**40, **rest}]
+
+
 def test_references_are_resolved_in_old_and_new_versions(url: str, topic: str) -> None:
     address = record_schema("geo.Address", city="string")
     register(url, f"{topic}-address", address)
@@ -96,7 +107,7 @@ def test_invalid_records_fail_the_task_or_are_reported_with_their_bytes(url: str
         b'{"price": 1}': "does not start with a zero byte",
         framed(999_999, b""): "schema id 999999 is not in the schema registry",
         valid[:-1]: "invalid Avro data",
-        avro_record(register(url, f"{topic}-other", other), other, {"name": "x"}): "SchemaResolutionError",
+        avro_record(register(url, f"{topic}-other", other), other, {"name": "x"}): "of type Other, not Order",
         framed(schema_id, b"\x08\x7f\xff\xff\xff"): "does not fit the column's type",
     }
     builder = new_builder(url, topic, valueFormat="avro", decodeMode="permissive")

@@ -5,7 +5,8 @@ from decimal import Decimal
 
 import pytest
 
-from pyspark_sealog.formats.protobuf import ProtobufReader
+from pyspark_sealog.formats.protobuf import ProtobufFile
+from pyspark_sealog.formats.shapes import spark_type
 from tests.support.schema_registry import framed, register
 from tests.unit.pyspark_sealog.formats.decoding import column, new_builder
 from wire.schemas.errors import SchemaError
@@ -26,8 +27,8 @@ def test_types_map_to_spark_types() -> None:
             map<string, bytes> named = 5; google.protobuf.Timestamp at = 6; All next = 7; google.type.Date day = 8;
         }""",
     )
-    reader = ProtobufReader(schema, None)
-    assert reader.spark_type.simpleString() == (
+    writer = ProtobufFile(schema).message("shop.All")
+    assert spark_type(writer.shape).simpleString() == (
         "struct<big:decimal(20,0),absent:int,implicit:string,colors:array<string>,named:map<string,binary>,"
         "at:timestamp,next:binary,day:struct<year:int,month:int,day:int>>"
     )
@@ -39,7 +40,7 @@ def test_types_map_to_spark_types() -> None:
         + b"\x2a\x06\x0a\x01k\x12\x01v"
         + b"\x3a\x02\x08\x01"
     )
-    assert reader.decoder(schema)(FIRST_MESSAGE + payload) == {
+    assert writer.decode(payload) == {
         "big": Decimal(2**64 - 1),
         "absent": None,
         "implicit": "",
@@ -63,6 +64,17 @@ def test_fields_of_all_versions_are_matched_by_number(url: str, topic: str) -> N
     assert column(new_builder(url, topic, valueFormat="protobuf"), "value", *records) == [
         {"number": 7, "at": None},
         {"number": 0, "at": datetime.fromtimestamp(1, UTC)},
+    ]
+
+
+def test_a_helper_message_that_is_put_first_does_not_change_the_column(url: str, topic: str) -> None:
+    order = "message Order { int32 id = 1; }"
+    old = register(url, f"{topic}-value", HEADER + order)
+    new = register(url, f"{topic}-value", HEADER + "message Helper { string s = 1; } " + order)
+    records = framed(old, FIRST_MESSAGE + b"\x08\x01"), framed(new, b"\x02\x02\x08\x02")
+    assert column(new_builder(url, topic, valueFormat="protobuf"), "value", *records) == [
+        {"id": 1},
+        {"id": 2},
     ]
 
 
@@ -95,4 +107,4 @@ def test_message_indexes_select_a_nested_message_that_uses_a_reference(url: str,
 )
 def test_an_invalid_schema_is_refused(schema: Schema, message: str) -> None:
     with pytest.raises(SchemaError, match=message):
-        ProtobufReader(schema, None)
+        ProtobufFile(schema).message("shop.A")

@@ -19,7 +19,10 @@ from tests.support.broker_process import CHECKOUT
         ("--option minPartition=2", "did you mean minPartitions"),
         ("--conf spark.jars", "expected NAME=VALUE"),
         ("--starting-offsets [1]", "an offset for each partition"),
-        ("--dead-letter-table /data/t/", "must differ from --table"),
+        ("--dead-letter-table /data/t/", "/data/t is used twice"),
+        ("--topic u", "/data/t is used twice"),
+        ("--mode append --mode upsert", "once per --topic"),
+        ("--mode cdc", "needs --value-format avro or connect-json"),
     ],
 )
 def test_an_invalid_flag_is_named(flags: str, message: str) -> None:

@@ -1,0 +1,84 @@
+"""No version of a table holds part of a transaction, and several tables can be read at one snapshot."""
+
+from pathlib import Path
+from unittest.mock import patch
+
+import duckdb
+import pytest
+from pyspark.sql import DataFrame, SparkSession
+
+from examples.pipeline import transfers
+from examples.pipeline.tables import TRANSFER_SCHEMA
+from pyspark_sealog.client.cluster import Cluster
+from pyspark_sealog.errors import TableError
+from pyspark_sealog.tables.job import TableJob, read_common_snapshot
+from pyspark_sealog.tables.settings import Format, TableSettings
+from pyspark_sealog.tables.writer import TableWriter
+from tests.support.shared_cluster import SharedCluster
+from tests.system.spark.harness.topics import Topics, wait_until
+from tests.system.spark.tables.jobs import TableClass, catch_up, run_command
+from tests.system.spark.tables.readers import TIMEOUT_S, begin, read_table, transact
+
+
+def balance(debits: DataFrame, credits: DataFrame) -> transfers.Balance:
+    with duckdb.connect() as connection:
+        return transfers.balance(
+            connection.register("debits", debits.toArrow()).register("credits", credits.toArrow())
+        )
+
+
+def test_no_version_is_torn_under_16_overlapping_writers_on_three_nodes(
+    spark: SparkSession, tmp_path: Path
+) -> None:
+    with SharedCluster(tmp_path / "cluster") as cluster, Topics(cluster.bootstrap) as topics:
+        names = topics.create(), topics.create()
+        tables = [TableClass(spark, f"{tmp_path}/{name}") for name in names]
+        settings = [
+            TableSettings(name, topics.options(), value=Format("json", TRANSFER_SCHEMA)) for name in names
+        ]
+        job = TableJob(*map(TableWriter, settings, tables))
+        with pytest.raises(TableError, match="no snapshot in common"):
+            read_common_snapshot(*tables)
+        with transfers.writing(cluster.bootstrap, names, writers=16):
+            wait_until("transfers have committed", lambda: len(topics.snapshot(names[1])) > 32)
+            first, _ = job.catch_up()
+            second = job.catch_up()
+            next(second)
+        assert first.position.cut.excluded, "the snapshot was taken among open transactions"
+        common = read_common_snapshot(*tables)  # Only the first table has the second snapshot so far.
+        assert [one.position.snapshot for one in common] == [first.position.snapshot] * 2
+        assert balance(*(one.rows for one in common)) == (first.records, 0)
+        list(second)
+        assert balance(*(one.rows for one in read_common_snapshot(*tables))).wrong == 0
+        catch_up(job)
+        assert balance(*(table.read() for table in tables)) == (len(topics.snapshot(names[0])), 0)
+        with patch.object(Cluster, "take_snapshot", side_effect=AssertionError("the topics are unchanged")):
+            assert catch_up(job) == []
+
+
+@pytest.mark.soak
+def test_a_long_transaction_neither_delays_nor_undoes_later_upserts(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    """The command also keeps an idle topic, whose table must have each snapshot too."""
+    bootstrap, topic = topics.settings.servers_text, topics.create()
+    flags = [
+        "--topic",
+        topics.create(),
+        "--table",
+        f"{tmp_path}/idle",
+        "--mode",
+        "upsert",
+        "--mode",
+        "append",
+    ]
+    slow = begin(bootstrap, topic, [(0, key, b"old") for key in (b"a", b"b", b"c")])
+    transact(bootstrap, topic, [(0, b"a", b"new"), (0, b"b", None)])
+    run_command(bootstrap, topic, tmp_path, *flags)
+    assert read_table(tmp_path / "table", "_kafka_key, value") == [(b"a", b"new")]
+    assert run_command(bootstrap, topic, tmp_path, *flags) == "no new records, lag 0\n"
+    slow.commit_transaction(TIMEOUT_S)
+    run_command(bootstrap, topic, tmp_path, *flags)
+    assert read_table(tmp_path / "table", "_kafka_key, value") == [(b"c", b"old"), (b"a", b"new")]
+    common = read_common_snapshot(*(TableClass(spark, f"{tmp_path}/{name}") for name in ("table", "idle")))
+    assert [one.rows.count() for one in common] == [2, 0]

@@ -1,0 +1,3 @@
+from tests.unit.pyspark_sealog.formats.conftest import topic, url
+
+__all__ = ("topic", "url")
