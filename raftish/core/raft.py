@@ -164,9 +164,9 @@ class Raft:
         self._votes: dict[int, VoteResponse] = {}
         """The votes that other nodes granted in the current election."""
         self._known_suspects: set[int] = set()
-        """The voters that have reported being suspect since this node last heard from a leader."""
+        """The voters that have reported being suspect since the last message from a leader."""
         self._terms_abstained: set[int] = set()
-        """The terms in which others campaigned while this node abstained, since it last heard from a leader."""
+        """The terms in which others campaigned while this node abstained, since the last message from a leader."""
         self._durable_loss_term = hard_state.loss_term
         self._deferred: Message | None = None
         """A leader's message that waits until its loss term is durable here."""
@@ -578,7 +578,7 @@ class Raft:
 
     # fault point: raft.leader-stickiness
     def _leader_is_fresh(self) -> bool:
-        """Whether leader stickiness forbids a vote: this node leads, or has recently heard from a leader."""
+        """Whether leader stickiness forbids a vote: this node leads, or has a recent message from a leader."""
         return self.is_leader or self.now_ms - self._leader_contact_ms < self.config.election_timeout_ms
 
     # Elections.
