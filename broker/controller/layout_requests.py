@@ -224,13 +224,15 @@ class LayoutRequests:
             {group: desired.with_factor(one, factor) for group, one in ranges.items()}
         )
 
-    def reassignments(self, topic: ReplicatedTopic) -> list[Progress]:
-        """Return the topic's pending reassignments in partition order."""
+    def reassignments(self, topic: ReplicatedTopic, *, cancellable: bool = False) -> list[Progress]:
+        """Return the topic's pending reassignments in partition order.
+
+        A reassignment whose last step is not yet committed is pending, because Metadata responses do not show its
+        result. It is no longer `cancellable`.
+        """
         ranges = stored_ranges(self._store, topic.groups).values()
-        if not any(record.reassignments for record in ranges):
-            ranges = self._committed(
-                topic
-            ).values()  # Metadata responses must show the result before it is complete.
+        if not cancellable and not any(record.reassignments for record in ranges):
+            ranges = self._committed(topic).values()
         return [desired.progress(one, record) for record in ranges for one in record.reassignments]
 
 

@@ -71,6 +71,13 @@ def _alter_topic(
         except KafkaError as refused:
             errors[index] = refused.with_traceback(None)
         yield _PARTITION_COST_US + len(replicas or ()) // 10
+    # Checked in the same step as the write, because a reassignment may finish at any time.
+    cancellable = _by_partition(node.layouts.reassignments(topic, cancellable=True))
+    too_late = KafkaError(ErrorCode.no_reassignment_in_progress, "the partition is not being reassigned")
+    for index in accepted.keys() - cancellable.keys():
+        if accepted[index] is None:
+            errors[index] = too_late
+            del accepted[index]
     if not accepted:
         return errors
     error = yield from result_of(partial(node.layouts.reassign, topic, accepted))
@@ -90,8 +97,6 @@ def _check(
     """Raise the KafkaError for a partition that cannot be reassigned as requested."""
     partition = node.topics.partition(topic, index)
     if replicas is None:
-        if pending is None:
-            raise KafkaError(ErrorCode.no_reassignment_in_progress, "the partition is not being reassigned")
         return
     if problem := replica_list_problem(replicas, eligible, node.cluster.down_nodes()):
         raise KafkaError(ErrorCode.invalid_replica_assignment, problem)
