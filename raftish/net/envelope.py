@@ -18,9 +18,9 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
-OLDEST_PROTOCOL_VERSION: Final = 3
+OLDEST_PROTOCOL_VERSION: Final = 4
 """The handshake refuses a node that speaks nothing from this version to `PROTOCOL_VERSION`."""
-PROTOCOL_VERSION: Final = 3
+PROTOCOL_VERSION: Final = 4
 """Raise this only for a change that the rules under "Changing the protocol" cannot express."""
 
 _HEADER: Final = struct.Struct(">BBQ")

@@ -53,7 +53,7 @@ def test_the_documented_table_matches_the_code():
 
 
 def test_the_wire_format_is_as_documented():
-    assert CODEC.encode(SealRequest(16, None), 258) == bytes.fromhex("03 01 0000000000000102 93 1d 10 c0")
+    assert CODEC.encode(SealRequest(16, None), 258) == bytes.fromhex("04 01 0000000000000102 93 1d 10 c0")
 
 
 @pytest.mark.parametrize("message", SAMPLES, ids=lambda message: type(message).__name__)
@@ -74,7 +74,7 @@ def test_a_node_reports_invalid_messages_and_keeps_serving():
     node = cluster.controller()
     peer = next(name for name in cluster.names if name != node.node_id)
     payloads = [
-        b"\x04" + CODEC.encode(SAMPLES[0])[1:],
+        b"\x05" + CODEC.encode(SAMPLES[0])[1:],
         CODEC.encode(SegmentChunkRequest(16, 1, 0, position=-1)),
         b"\x91\xa5stops",
         b"",
@@ -82,7 +82,7 @@ def test_a_node_reports_invalid_messages_and_keeps_serving():
     for payload in payloads:
         node.received(PEER_MESSAGES, PeerPayload(peer, node.node_id, 0, payload))
     assert (
-        f"dropped a message from node {peer}: peer protocol version 4 is not supported" in cluster.fatal.pop()
+        f"dropped a message from node {peer}: peer protocol version 5 is not supported" in cluster.fatal.pop()
     )
     cluster.create_topic("t", 1)
     assert {name: member.rpc.rejected for name, member in cluster.members.items() if member.rpc.rejected} == {
