@@ -34,6 +34,8 @@ from storage.io.stall_detector import StallDetector
 log = logging.getLogger("sealog")
 
 MIN_SILENT_TICKS: Final = 4
+MIN_ROUTED_TICKS: Final = 3
+"""A route is reported after this many ticks. A node that has stopped stays in the others' reports for up to two."""
 MISSED_HEARTBEATS: Final = 2
 """After this many heartbeat intervals without a datagram, the stream takes over, well before an election starts."""
 
@@ -50,6 +52,8 @@ class Receiver(Protocol):
 class _Link:
     silent_ticks: int = 0
     """Ticks since the last message on the peer's stream. Unlike time, they do not pass while this process is paused."""
+    routed_ticks: int = 0
+    """For how many ticks the peer has had a route through another node."""
     report: LinkReport | None = None
     datagram_ms: float = -math.inf
     """When the peer's last datagram arrived."""
@@ -113,7 +117,8 @@ class PeerLinks:
                 usable[peer] = link.report.usable
         self._routes = {peer: via for peer in silent + broken for via in usable if peer in usable[via]}
         report = LinkReport(tuple(silent), tuple(usable), self._is_muted)
-        for peer in self._links:
+        for peer, link in self._links.items():
+            link.routed_ticks = link.routed_ticks + 1 if peer in self._routes else 0
             self._send_directly(peer, report)
 
     def _is_silent(self, link: _Link) -> bool:
@@ -202,7 +207,7 @@ class PeerLinks:
 
     def _describe_fault(self, peer: int, link: _Link) -> str | None:
         recently_ms = self._now_ms() - self._config.election_timeout_ms
-        if peer in self._routes:
+        if link.routed_ticks >= MIN_ROUTED_TICKS:
             return f"reaches node {peer} only through node {self._routes[peer]}"
         if self._is_silent(link) and link.datagram_ms > recently_ms:
             return f"receives UDP from node {peer}, but nothing over TCP"
