@@ -32,6 +32,7 @@ GROUPS = "/group/"
 PENDING_OFFSETS = "/pending-offset/"
 VOTES = "/vote/"
 VETOES = "/veto/"
+SUPERSEDED = "/superseded/"
 SHARE_PARTITIONS = "/share/"
 LAST_OUTCOMES = "/last-outcomes"
 LAST = "\U0010ffff"
@@ -97,7 +98,7 @@ def parse_cluster_node(path: str) -> int:
 
 
 def parse_txn(path: str) -> TxnKey:
-    """Return the transaction that a `/pending-offset/`, `/vote/` or `/veto/` key belongs to."""
+    """Return the transaction that a `/pending-offset/`, `/superseded/`, `/vote/` or `/veto/` key belongs to."""
     _, _, producer_id, epoch, txn_seq = path.split("/")[:5]
     return int(producer_id), int(epoch), int(txn_seq)
 
@@ -185,6 +186,11 @@ def vote(key: TxnKey) -> str:
 def veto(key: TxnKey) -> str:
     """Return the key that makes a share group's shard vote no on a transaction."""
     return VETOES + _TXN % key
+
+
+def superseded(key: TxnKey) -> str:
+    """Return the key which shows that an open transaction had pending offsets in a shard."""
+    return SUPERSEDED + _TXN % key
 
 
 def last_veto(key: TxnKey) -> str:

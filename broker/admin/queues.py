@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from broker.admin.groups import list_groups
 from broker.admin.seek import Move, check_unmoved, plan_moves
 from broker.admin.survey import ask_coordinators
 from broker.admin.topics import GROUP_RESOURCE, alter_settings
@@ -55,14 +56,16 @@ async def create_queue(
         start: A target as for `plan_seek`.
 
     Raises:
-        KafkaError: INVALID_REQUEST if the share group exists, and GROUP_ID_NOT_FOUND if a consumer group has the name.
+        KafkaError: INVALID_REQUEST if a share group or a consumer group has the name.
     """
     if await _find(client, name):
         raise KafkaError(ErrorCode.invalid_request, f"queue {name!r} already exists")
+    if any(one.name == name for one in await list_groups(client)):
+        raise KafkaError(ErrorCode.invalid_request, f"{name!r} is a consumer group, not a share group")
     moves = await plan_moves(client, topics, (), start, {})
     settings = {EXACTLY_ONCE: "true", AUTO_OFFSET_RESET: "earliest", COPY_RECORDS: "true", **(settings or {})}
-    # The settings are checked first, and stored only once the name is known not to be a consumer group's.
-    await alter_settings(client, name, settings, GROUP_RESOURCE, validate_only=True)
+    # The group comes last, so that a failure never leaves it with Kafka's defaults.
+    await alter_settings(client, name, settings, GROUP_RESOURCE)
     if letters := settings.get(DEAD_LETTER_TOPIC):
         try:
             await client.create_topic(letters, 1, settings={DEAD_LETTERS_ENABLE.name: "true"})
@@ -70,7 +73,6 @@ async def create_queue(
             if error.code is not ErrorCode.topic_already_exists:
                 raise
     await _set_starts(client, name, moves)
-    await alter_settings(client, name, settings, GROUP_RESOURCE)
 
 
 async def plan_reset(

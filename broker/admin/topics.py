@@ -215,12 +215,7 @@ async def delete_topic(client: Client, topic: str) -> None:
 
 
 async def alter_settings(
-    client: Client,
-    target: str,
-    changes: Mapping[str, str | None],
-    kind: int = _TOPIC_RESOURCE,
-    *,
-    validate_only: bool = False,
+    client: Client, target: str, changes: Mapping[str, str | None], kind: int = _TOPIC_RESOURCE
 ) -> None:
     """Set the settings of a topic or a group; a value of None restores the default (IncrementalAlterConfigs)."""
     configs = [
@@ -228,9 +223,7 @@ async def alter_settings(
         for name, value in changes.items()
     ]
     resource = {"resource_type": kind, "resource_name": target, "configs": configs}
-    response = await client.request(
-        None, ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=[resource], validate_only=validate_only
-    )
+    response = await client.request(None, ApiKey.INCREMENTAL_ALTER_CONFIGS, resources=[resource])
     check(response.responses[0].error_code, response.responses[0].error_message)
 
 

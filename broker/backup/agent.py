@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
@@ -11,18 +12,23 @@ from uuid import UUID
 from broker.backup.copying import RangeCopy
 from broker.backup.filling import RangeFill
 from broker.backup.operations import Operation
+from broker.coordinator.shard import CoordinatorShard
+from broker.groups import group_views
 from broker.groups.pending_offsets import Offset, PartitionId
 from broker.peers.backups import CopyRangeRequest, FillRangeRequest, RangeCopied, RestoreShardRequest, Working
 from broker.peers.transactions import Ack
-from broker.queues.share_partition import SharePartition
+from broker.queues.share_partition import SharePartition, State
 from broker.replicas.manager import ReplicaManager
 from broker.snapshots.calls import serve, unavailable
 from broker.snapshots.watches import WatchedRange, Watches, WatchingNode
 from raftish.tasks import completion
 from storage.io.clock import Scheduler
 from storage.log.replicated.log_start import droppable
+from storage.tiered.backups import OwnedOffset
 from txn import keys
 from wire.errors import ErrorCode, KafkaError
+
+log = logging.getLogger("sealog")
 
 
 class AgentNode(WatchingNode, Protocol):
@@ -92,15 +98,15 @@ class BackupAgent:
         store, now_ms = shard.store, self._scheduler.now_ms()
         by_group: defaultdict[str, dict[PartitionId, Offset]] = defaultdict(dict)
         for one in request.offsets:
-            if one.share_runs is not None:
-                shard.groups.share.ensure(one.group, one.owner)
-                if (one.topic_id, one.partition) not in shard.queues.of(one.group):
-                    shard.queues.reset(
-                        one.group, (one.topic_id, one.partition), SharePartition(one.share_runs)
-                    )
+            is_queue = one.group in shard.groups.share.groups
+            if is_queue != (one.share_runs is not None) and group_views.describe(shard, one.group):
+                log.warning(
+                    "an offset of group %r is not restored, because it is of another type now", one.group
+                )
                 continue
-            if one.group in shard.groups.share.groups:
-                raise KafkaError(ErrorCode.group_id_not_found, f"group {one.group!r} is not a consumer group")
+            if one.share_runs is not None:
+                _restore_share_partition(shard, one, one.share_runs)
+                continue
             # The old cluster's leader epochs mean nothing here.
             by_group[one.group][one.topic_id, one.partition] = Offset(one.offset, -1, one.metadata, one.owner)
         # The time until expiry starts again.
@@ -113,3 +119,12 @@ class BackupAgent:
             shard.coordinator.multi_producer.import_sink(name, record)
         await completion(partial(store.when_durable, store.lsn))
         return Ack()
+
+
+def _restore_share_partition(shard: CoordinatorShard, one: OwnedOffset, runs: list[list[int]]) -> None:
+    shard.groups.share.ensure(one.group, one.owner)
+    if not shard.share_settings(one.group).dead_letter_topic:
+        # A restore of single topics brings no group settings, and archiving records would be discarded.
+        runs = [[first, state if state == State.DONE else State.OPEN, count] for first, state, count in runs]
+    if (one.topic_id, one.partition) not in shard.queues.of(one.group):
+        shard.queues.reset(one.group, (one.topic_id, one.partition), SharePartition(runs))

@@ -120,6 +120,8 @@ class DeadLetters:
         batch, archiving = await self._batch(
             queue, archiving, topic, identity, copies=settings.copies_records
         )
+        target = topic.id, queue.partition[1] % len(topic.partitions)
+        await services.queue_logs.call(target, WriteDeadLettersRequest(target, name, batch))
         producer = identity.producer_id, identity.epoch
         await completion(partial(self._participant.join, name, producer, group_id, implicit=True))
         writer = self._participant.writer(producer, group_id)
@@ -128,8 +130,6 @@ class DeadLetters:
                 ErrorCode.invalid_txn_state, "the transaction was aborted, or the queue was reset"
             )
         self._queues.hold_spans(writer.key, queue, [(offset, offset + 1) for offset, _ in archiving])
-        target = topic.id, queue.partition[1] % len(topic.partitions)
-        await services.queue_logs.call(target, WriteDeadLettersRequest(target, name, batch))
         await result_future(partial(coordinator.end, name, *producer, True, bump=True))
 
     def _archiving(self, queue: Queue, limit: int | None = LETTERS_PER_TRANSACTION) -> Archiving:
@@ -155,12 +155,13 @@ class DeadLetters:
         max_bytes = min(topic.rules.max_message_bytes, MAX_BATCH_BYTES)
         originals: list[RecordCopy | None] = [None] * len(archiving)
         if copies:
-            longest = self._letter(queue, archiving[-1][0], Status(State.EXHAUSTED, 1 << 15), None)
+            longest = self._letter(queue, topic, archiving[-1][0], Status(State.EXHAUSTED, 1 << 15), None)
             room = max_bytes - BATCH_HEADER_SIZE - len(build_batch([longest]))
             request = CopyRecordsRequest(queue.partition, [offset for offset, _ in archiving], room)
             originals = (await self._services.queue_logs.call(queue.partition, request)).copies
         letters = [
-            self._letter(queue, *one, original) for one, original in zip(archiving, originals, strict=False)
+            self._letter(queue, topic, *one, original)
+            for one, original in zip(archiving, originals, strict=False)
         ]
         while True:
             batch = build_batch(
@@ -174,7 +175,9 @@ class DeadLetters:
                 return batch, archiving[: len(letters)]
             del letters[len(letters) // 2 :]
 
-    def _letter(self, queue: Queue, offset: int, status: Status, original: RecordCopy | None) -> Record:
+    def _letter(
+        self, queue: Queue, topic: ReplicatedTopic, offset: int, status: Status, original: RecordCopy | None
+    ) -> Record:
         source = self._services.topics.get_by_id(queue.partition[0])
         context = {
             "topic": source.name if source else queue.partition[0],
@@ -185,6 +188,8 @@ class DeadLetters:
             "message": _CAUSES[status.state],
         }
         key, value, own = original or RecordCopy(None, None, [])
+        if key is None and topic.rules.keyed:
+            key = "{topic}-{partition}-{offset}".format_map(context).encode()
         headers = [(name.decode("utf-8", "surrogateescape"), content) for name, content in own]
         headers += [(f"__dlq.errors.{name}", str(content).encode()) for name, content in context.items()]
         return Record(key, value, headers, self._scheduler.now_ms())

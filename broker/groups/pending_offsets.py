@@ -104,6 +104,8 @@ class PendingOffsets:
         self._closed: set[TxnKey] = set()
         self._committed: dict[TxnKey, int] = {}
         """Unresolved transactions whose offsets readers already get, and since which wall-clock time."""
+        self._superseded = {keys.parse_txn(key) for key, _ in store.scan(keys.SUPERSEDED)}
+        """Unresolved transactions whose offsets were dropped before their vote. See `_is_vetoed`."""
         self._position = 0
         """Orders the pending offsets of one partition across a change of leader."""
         for key, record in sorted(store.scan(keys.PENDING_OFFSETS), key=lambda found: found[1].value[3]):
@@ -233,6 +235,7 @@ class PendingOffsets:
             ops: list[Op] = [
                 Put(keys.LAST_OUTCOMES, [self._term, self._position]),
                 *map(Delete, map(keys.vote, resolved)),
+                *(Delete(keys.superseded(key)) for key in resolved if key in self._superseded),
             ]
             lsn = self._store.apply(ops, lazily=not aborted).lsn
         except StoreFailed as failure:
@@ -251,7 +254,9 @@ class PendingOffsets:
             self._scheduler.call_later(RETRY_MS, self._poll, lsn, durable)
 
     def unresolved(self) -> Collection[TxnKey]:
-        return self._closed.union(self._by_transaction, self._acknowledgements.transactions())
+        return self._closed.union(
+            self._by_transaction, self._superseded, self._acknowledgements.transactions()
+        )
 
     # Internals.
 
@@ -259,7 +264,9 @@ class PendingOffsets:
         if key in self._acknowledgements.transactions():
             return self._acknowledgements.is_vetoed(key)
         # The abort deletes a veto, but a deposed coordinator may repeat its Prepare, and would commit on a yes (T4).
-        return key not in self._by_transaction and key[2] <= self._last_veto(key)
+        return (
+            key not in self._by_transaction and key not in self._superseded and key[2] <= self._last_veto(key)
+        )
 
     # fault point: pending-offsets.last-veto
     def _last_veto(self, key: TxnKey) -> int:
@@ -269,6 +276,10 @@ class PendingOffsets:
     def _apply(self, ops: list[Op], dropped: list[_Held], *, lazily: bool) -> int:
         """Write or delete committed offsets, and delete pending ones. Returns the lsn."""
         store = self._store
+        for held in dropped:
+            if held.transaction not in self._closed and held.transaction not in self._superseded:
+                store.apply([Put(keys.superseded(held.transaction), 0)], lazily=True)
+                self._superseded.add(held.transaction)
         before = {op.key: store.get(op.key) for op in ops}
         lsn = store.apply([*ops, *(Delete(held.store_key) for held in dropped)], lazily=lazily).lsn
         if self.charges is not None:
@@ -302,6 +313,7 @@ class PendingOffsets:
             self._remove(held)
         self._votes.pop(key, None)
         self._closed.discard(key)
+        self._superseded.discard(key)
         self._committed.pop(key, None)
 
     def _of(self, group_id: str, partition: PartitionId) -> list[_Held]:

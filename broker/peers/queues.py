@@ -92,6 +92,9 @@ class AcknowledgeRequest(Request[Acknowledged], frozen=True, tag=172):
 
     group_id: str
     member_id: str
+    process: int
+    number: int
+    """As in `AcquireRequest`. The request does not apply to later locks, so it is safe to repeat."""
     partitions: list[tuple[PartitionId, list[Acknowledgement]]]
 
 
@@ -101,6 +104,8 @@ class ReleaseRequest(Request[Ack], frozen=True, tag=174):
     group_id: str
     member_id: str
     process: int
+    number: int
+    """As in `AcknowledgeRequest`."""
 
 
 class RecordsAvailable(PeerMessage, frozen=True, tag=175):

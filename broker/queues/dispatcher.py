@@ -24,7 +24,8 @@ from broker.peers.queues import (
 from broker.queues.logs import LogServer
 from raftish.net.rpc import Retry, RpcEndpoint, RpcFailed
 from txn.ledger import Ledger, Resource
-from wire.errors import ErrorCode
+from wire.apis import MAX_ITEMS
+from wire.errors import ErrorCode, KafkaError
 
 SESSION_BYTES: Final = 2_048
 PARTITION_BYTES: Final = 600
@@ -122,6 +123,10 @@ class Dispatcher:
 
     def add(self, session: ShareSession, partition: PartitionId) -> None:
         if partition not in session.cursors and not session.is_closed:
+            if len(session.cursors) >= MAX_ITEMS:
+                raise KafkaError(
+                    ErrorCode.share_session_limit_reached, f"a session has at most {MAX_ITEMS} partitions"
+                )
             self._charge(session, PARTITION_BYTES)
             cursor = session.cursors[partition] = self._cursors.setdefault(
                 (session.group_id, partition), Cursor()
@@ -141,7 +146,7 @@ class Dispatcher:
             done(None)
             return
         self._forget(session)
-        request = ReleaseRequest(session.group_id, session.member_id, self._process)
+        request = ReleaseRequest(session.group_id, session.member_id, self._process, next(self._numbers))
         self._rpc.start_call(partial(self._shard_node, session), request, done, _RETRY)
 
     def _forget(self, session: ShareSession) -> None:
@@ -176,10 +181,10 @@ class Dispatcher:
     ) -> dict[PartitionId, ErrorCode]:
         """Return the result for each partition. After COORDINATOR_NOT_AVAILABLE, they may or may not be stored."""
         errors = dict.fromkeys(acknowledgements, ErrorCode.coordinator_not_available)
-        items = list(acknowledgements.items())
+        items, number = list(acknowledgements.items()), next(self._numbers)
         for start in range(0, len(items), PARTITIONS_PER_REQUEST):
             some = items[start : start + PARTITIONS_PER_REQUEST]
-            request = AcknowledgeRequest(session.group_id, session.member_id, some)
+            request = AcknowledgeRequest(session.group_id, session.member_id, self._process, number, some)
             try:
                 response = await self._rpc.call(partial(self._shard_node, session), request, _RETRY)
             except RpcFailed:

@@ -8,7 +8,8 @@ from typing import Final
 from broker.peers.queues import Span
 
 PREFIX: Final = "ack:"
-_ITEM: Final = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
+_ITEM: Final = re.compile(r"(?:ack:)?([0-9]{1,18})(?:-([0-9]{1,18}))?\x00?")
+"""Several lists may be joined with commas. confluent-kafka ends each with the terminator of its C string."""
 
 
 def parse(metadata: str, offset: int) -> list[Span]:
@@ -20,8 +21,7 @@ def parse(metadata: str, offset: int) -> list[Span]:
     if not metadata.startswith(PREFIX):
         raise ValueError(f"the metadata {metadata[:40]!r} is not a list of offsets such as 'ack:3,5-9'")
     listed = []
-    # confluent-kafka sends the terminator of its C string too.
-    for item in metadata.removeprefix(PREFIX).removesuffix("\0").split(","):
+    for item in metadata.split(","):
         match = _ITEM.fullmatch(item)
         if match is None or int(match[1]) > int(match[2] or match[1]):
             raise ValueError(f"{item[:40]!r} is neither an offset nor an ascending range of offsets")

@@ -26,7 +26,7 @@ from broker.peers.queues import (
     Span,
 )
 from broker.queues import offset_lists
-from broker.queues.share_partition import Lock, SharePartition
+from broker.queues.share_partition import END, Lock, SharePartition
 from storage.io.clock import Scheduler, Timer
 from txn import keys
 from txn.keys import TxnKey
@@ -41,8 +41,8 @@ RUN_BYTES: Final = 300
 """The memory of a share-partition and of each run. It counts towards `limits.offset_bytes`."""
 MAX_LISTED: Final = 10_000
 """The items of all lists in one TxnOffsetCommit request."""
-MAX_RUNS: Final = 40_000
-"""Of one share-partition. Only transactions that acknowledge records which were never delivered can reach it."""
+RUNS_PER_LOCK: Final = 4
+"""Limits the runs that transactions create by acknowledging records which were never delivered."""
 LOG_INTERVAL_MS: Final = 1_000
 """A shard logs at most one conflict in this time."""
 
@@ -107,13 +107,13 @@ class ShardQueues:
         self._scheduler = scheduler
         self._charges = charges
         self._host = host
-        self._listed: dict[TxnKey, dict[Queue, list[Span]]] = {}
-        """By unresolved transaction: the queues that it named, and the records that were refused there."""
+        self._listed: dict[TxnKey, dict[Queue, None]] = {}
+        """By unresolved transaction: the queues in which it has pending records. A vetoed one may have none."""
         self._next_log_ms = 0
         for key, record in store.scan(keys.SHARE_PARTITIONS):
             queue = self._add(*keys.parse_share_partition(key), SharePartition(*record.value))
             for transaction in queue.records.transactions():
-                self._listed.setdefault(transaction, {})[queue] = []
+                self._listed.setdefault(transaction, {})[queue] = None
         for key, _ in store.scan(keys.VETOES):
             self._listed.setdefault(keys.parse_txn(key), {})
 
@@ -219,8 +219,9 @@ class ShardQueues:
         for partition, acknowledgements in request.partitions:
             queue = self.of(request.group_id).get(partition)
             before = queue.records.runs() if queue else []
+            number = request.number if queue and queue.process == request.process else END
             if queue is None or not queue.records.acknowledge(
-                request.member_id, acknowledgements, now_ms, settings
+                request.member_id, acknowledgements, now_ms, settings, number
             ):
                 errors.append(ErrorCode.invalid_record_state)
                 continue
@@ -234,7 +235,9 @@ class ShardQueues:
         """Release what a member has acquired in a share session that has ended."""
         for queue in self.of(request.group_id).values():
             if queue.process == request.process:
-                self._release(queue, lambda lock: lock.member_id == request.member_id)
+                self._release(
+                    queue, lambda lock: lock.member_id == request.member_id and lock.request < request.number
+                )
 
     # Transactions.
 
@@ -245,9 +248,11 @@ class ShardQueues:
             for queue, spans in listed.items():
                 self.hold_spans(transaction, queue, spans)
             return None
-        refused = self._listed.setdefault(transaction, {})
-        for queue, spans in listed.items():
-            refused[queue] = [*refused.get(queue, ()), *spans][:MAX_LISTED]
+        self._listed.setdefault(transaction, {})
+        for queue, spans in listed.items():  # Q4 need not wait, because the abort is certain.
+            for span in spans:
+                queue.records.drop_locks(span)
+            self._changed(queue)
         self._apply(Put(keys.veto(transaction), 0))
         if group := self.groups.get(group_id):
             group.conflicts, group.last_conflict = group.conflicts + 1, reason
@@ -286,21 +291,24 @@ class ShardQueues:
     def _refusal(self, transaction: TxnKey, queue: Queue, spans: list[Span]) -> str | None:
         if spans[-1][1] > queue.log[1]:
             return f"offset {spans[-1][1] - 1} is beyond the log, which ends at {queue.log[1]}"
-        if queue.records.run_count + 2 * len(spans) > MAX_RUNS:
-            return "too many scattered records are acknowledged ahead of the start offset"
         # Finishing delivered records frees memory, so it is allowed at the limit.
         undelivered = sum(
             not status.deliveries for span in spans for _, _, status in queue.records.runs(span)
         )
+        max_runs = RUNS_PER_LOCK * self._host.share_settings(queue.group_id).max_record_locks
+        if undelivered and queue.records.run_count + 2 * undelivered > max_runs:
+            return "too many scattered records are acknowledged before their delivery"
         return queue.records.conflict(transaction, spans) or self._charges.ledger.refusal(
             Resource.OFFSET_BYTES, self._owner(queue.group_id), 2 * RUN_BYTES * undelivered
         )
 
     def hold_spans(self, transaction: TxnKey, queue: Queue, spans: Iterable[Span]) -> None:
         """Make records pending that the caller has checked."""
+        before = queue.records.runs()
         queue.records.hold(transaction, spans)
-        self._listed.setdefault(transaction, {}).setdefault(queue, [])
-        self.save(queue)
+        self._listed.setdefault(transaction, {})[queue] = None
+        if queue.records.runs() != before:
+            self.save(queue)
 
     def transactions(self) -> Collection[TxnKey]:
         return self._listed.keys()
@@ -317,17 +325,14 @@ class ShardQueues:
         # A deposed leader may be wrong about an abort. It may then deliver the records, but can store nothing (Q5).
         if self.is_vetoed(transaction):
             self._apply(Delete(keys.veto(transaction)))
-        for queue, refused in self._listed.pop(transaction, {}).items():
-            settings = self._host.share_settings(queue.group_id)
-            queue.records.abort(transaction, settings)
-            for span in refused:
-                queue.records.release(lambda _: True, settings, span)
+        for queue in self._listed.pop(transaction, ()):
+            queue.records.abort(transaction, self._host.share_settings(queue.group_id))
             queue.finished_lsn = self.save(queue)
 
     # Administration. The caller waits for the store.
 
     def has_pending(self, group_id: str) -> bool:
-        """Return whether an undecided transaction has listed records of the group."""
+        """Return whether the group has pending records."""
         return any(queue.group_id == group_id for listed in self._listed.values() for queue in listed)
 
     def reset(self, group_id: str, partition: PartitionId, records: SharePartition) -> Queue:

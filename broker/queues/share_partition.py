@@ -199,8 +199,12 @@ class SharePartition:
         acknowledgements: Iterable[Acknowledgement],
         now_ms: int,
         settings: ShareSettings,
+        request: int = END,
     ) -> bool:
-        """Apply a member's own acknowledgements. Returns False, and applies none, if it lacks a lock that it needs."""
+        """Apply a member's own acknowledgements. Returns False, and applies none, if it lacks a lock that it needs.
+
+        They may be a repetition, so they leave alone the member's locks that are later than `request`.
+        """
         held: list[tuple[Run, Lock, AcknowledgeType]] = []
         for first, end, sent in acknowledgements:
             is_demoted = settings.exactly_once and sent is AcknowledgeType.ACCEPT  # Q7
@@ -212,7 +216,8 @@ class SharePartition:
             for run in self.runs((first, end)):
                 status = run[2]
                 if status.lock and status.lock.member_id == member_id:
-                    held.append((run, status.lock, kind))
+                    if status.lock.request < request:
+                        held.append((run, status.lock, kind))
                 elif needs_lock and status.state is State.OPEN and status.transaction is None:  # Q2, Q3
                     return False
         for run, lock, kind in held:
@@ -228,18 +233,16 @@ class SharePartition:
                 self._set(first, end, DONE)
         return True
 
-    def release(
-        self, matches: Callable[[Lock], bool], settings: ShareSettings, span: Span = EVERYTHING
-    ) -> bool:
+    def release(self, matches: Callable[[Lock], bool], settings: ShareSettings) -> bool:
         """End the matching locks as failed deliveries. Returns whether there were any."""
-        locked = [run for run in self.runs(span) if run[2].lock and matches(run[2].lock)]
+        locked = [run for run in self.runs() if run[2].lock and matches(run[2].lock)]
         for run in locked:
             self._release(run, settings)
         return bool(locked)
 
-    def drop_locks(self) -> None:
-        """End all locks without archiving anything, because the failure was a broker's."""
-        for first, end, status in self.runs():
+    def drop_locks(self, span: Span = EVERYTHING) -> None:
+        """End locks without archiving anything, because their holders may still finish the records."""
+        for first, end, status in self.runs(span):
             if status.lock:
                 self._set(first, end, status._replace(lock=None))
 

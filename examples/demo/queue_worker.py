@@ -11,8 +11,6 @@ from confluent_kafka import Consumer, KafkaException, Message, Producer, ShareCo
 from examples.demo.flights import decode
 
 TRANSACTION_TIMEOUT_MS = 10_000
-OFFSETS_PER_CALL = 200
-"""Keeps a list within the limit of an offset's metadata."""
 FENCED = 3
 """The exit code of a worker whose producer cannot continue."""
 QUIET = {"log_level": 0, "reconnect.backoff.max.ms": 500}
@@ -73,8 +71,8 @@ def _process(producer: Producer, queue: Queue, jobs: list[Message], group: objec
             producer.produce(
                 queue.results, key=str(flight.number), value=f"{flight.origin}-{flight.destination}"
             )
-        for start in range(0, len(jobs) if queue.exactly_once else 0, OFFSETS_PER_CALL):
-            offsets = [job.offset() or 0 for job in jobs[start : start + OFFSETS_PER_CALL]]
+        if queue.exactly_once:
+            offsets = [job.offset() or 0 for job in jobs]
             listed = TopicPartition(
                 queue.name, 0, max(offsets) + 1, metadata="ack:" + ",".join(map(str, offsets))
             )

@@ -109,14 +109,22 @@ class CheckedOffsets:
         return self.codes, self.offsets
 
 
-def check_offsets(node: CoordinatorShard, topics: Any, owner: str) -> Steps[CheckedOffsets]:
-    """Check that each partition exists and that its metadata is within the limit."""
+def check_offsets(
+    node: CoordinatorShard, topics: Any, owner: str, *, are_lists: bool = False
+) -> Steps[CheckedOffsets]:
+    """Check that each partition exists and that its metadata is within the limit.
+
+    Args:
+        are_lists: The metadata lists records of a share group. It is not stored, so it has no limit, and the entries
+            of a repeated partition add up.
+    """
     yield from await_deletions(node)
     yield from catch_up_on_topics(
         node, ((topic_key(topic), one.partition_index) for topic in topics for one in topic.partitions)
     )
     checked = CheckedOffsets()
     codes = checked.codes
+    lists: dict[PartitionId, list[tuple[int, str]]] = {}
     limit = node.config.limits.offset_metadata_bytes
     for topic in topics:
         key = topic_key(topic)
@@ -132,6 +140,11 @@ def check_offsets(node: CoordinatorShard, topics: Any, owner: str) -> Steps[Chec
                 codes[at] = ErrorCode.unknown_topic_id
             elif known is None or not 0 <= one.partition_index < len(known.partitions):
                 codes[at] = ErrorCode.unknown_topic_or_partition
+            elif are_lists:
+                codes[at] = ErrorCode.none
+                lists.setdefault((known.id, one.partition_index), []).append(
+                    (int(one.committed_offset), metadata)
+                )
             elif len(metadata.encode()) > limit:
                 codes[at] = ErrorCode.offset_metadata_too_large
             else:
@@ -143,6 +156,10 @@ def check_offsets(node: CoordinatorShard, topics: Any, owner: str) -> Steps[Chec
                     owner,
                 )
             yield 5
+        yield 5
+    for partition, entries in lists.items():
+        ends, texts = zip(*entries, strict=True)
+        checked.offsets[partition] = Offset(max(ends), -1, ",".join(texts), owner)
         yield 5
     return checked
 

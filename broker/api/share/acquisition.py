@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from broker.api.context import NodeContext
+from broker.api.data.current_offsets import CurrentOffsets
 from broker.api.data.fetch import UNSURE_MS, may_read
 from broker.api.data.list_offsets import start_offset
 from broker.api.waits import result_of
@@ -143,6 +144,13 @@ class Acquisition:
             self._watched[cursor] = partition
             cursor.waiters[self._wake] = None
             partition.add_waiter(self._wake)
+        if cursor.leader_epoch != partition.log.term and partition.earliest_offset:
+            # The shard finishes all offsets below the log start, and a new leader may not know its remote log yet.
+            current = CurrentOffsets(node.read_barrier, node.cluster)
+            yield from current.for_list_offsets(stable=(), starts=[partition])
+            if partition not in current:
+                self._pause_ms = UNSURE_MS
+                return None
         if not (node.cluster.leads(partition) and node.cluster.has_committed_in_term(partition)):
             self._pause_ms = UNSURE_MS
             return None

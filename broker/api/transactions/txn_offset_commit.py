@@ -34,9 +34,10 @@ def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) 
 
     Every check is repeated after each wait, because the consumer group may have rebalanced meanwhile (KIP-447).
     """
-    checked = yield from check_offsets(node, request.topics, call.caller.owner)
+    is_queue = node.queues.takes(request.group_id)
+    checked = yield from check_offsets(node, request.topics, call.caller.owner, are_lists=is_queue)
     name, group_id = request.transactional_id, request.group_id
-    if group_id in node.queues.groups and not (yield from _learn_log_ends(node, group_id, checked)):
+    if is_queue and not (yield from _learn_log_ends(node, group_id, checked)):
         answer_partitions(call, request, checked.codes, ErrorCode.coordinator_load_in_progress)
         return
     producer = request.producer_id, request.producer_epoch
@@ -44,7 +45,7 @@ def handle(node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest) 
     participant = node.participant
     joined: TxnKey | None = None  # The offsets must not enter the producer's next transaction after a wait.
     while True:
-        codes, offsets = checked.accepted(node, _validate(node, call, request, checked))
+        codes, offsets = checked.accepted(node, _validate(node, call, request, checked, is_queue))
         reply = partial(_reply, call, request, codes)
         if not offsets:
             reply(None)
@@ -85,12 +86,18 @@ def _learn_log_ends(node: CoordinatorShard, group_id: str, checked: CheckedOffse
 
 
 def _validate(
-    node: CoordinatorShard, call: Call, request: TxnOffsetCommitRequest, checked: CheckedOffsets
+    node: CoordinatorShard,
+    call: Call,
+    request: TxnOffsetCommitRequest,
+    checked: CheckedOffsets,
+    is_queue: bool,
 ) -> ErrorCode:
     """Return the consumer group's verdict on the member that the request names."""
     if not request.group_id:
         return ErrorCode.invalid_group_id
-    if call.version < MEMBER_VERSION or node.queues.takes(request.group_id):
+    if node.queues.takes(request.group_id) != is_queue:
+        return ErrorCode.coordinator_load_in_progress  # The group has changed its type during a wait.
+    if call.version < MEMBER_VERSION or is_queue:
         return ErrorCode.none
     refused = node.groups.validate_offset_commit(
         request.group_id,

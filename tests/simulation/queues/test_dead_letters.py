@@ -104,3 +104,12 @@ def test_letters_respect_the_size_limit_of_their_topic(single: Scene) -> None:
     single.brokers.produce("t", batch(*values))
     reject_all(single)
     assert single.committed("dlq.t", 0) == [values[0], b"", *values[2:]]
+
+
+def test_a_compacted_topic_gets_letters_with_keys(single: Scene) -> None:
+    single.add_dead_letters(cleanup_policy="compact")
+    single.put(1)
+    reject_all(single)
+    assert [one.key for data in single.brokers.batches("dlq.t") for one in iterate_records(data)] == [
+        b"t-0-0"
+    ]

@@ -238,3 +238,18 @@ def test_an_idle_queue_has_no_timer_and_writes_nothing(single: Scene) -> None:
     assert consumer.fetch(max_wait=3 * LOCK_MS) == {}
     assert shard.store.lsn == lsn
     assert [queue.timer for queue in shard.queues.of("q").values()] == [None]
+
+
+def test_a_repeated_request_between_nodes_does_not_release_the_next_delivery(
+    single: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    single.put(1)
+    consumer, queues, requests = Consumer(single), single.brokers.single.shard_of("q").queues, []
+    acknowledge = queues.acknowledge
+    monkeypatch.setattr(
+        queues, "acknowledge", lambda request: requests.append(request) or acknowledge(request)
+    )
+    assert consumer.acknowledge(dict.fromkeys(consumer.fetch(), RELEASE)) is OK
+    assert consumer.fetch() == {0: 2}
+    acknowledge(*requests)
+    assert Consumer(single, "b").fetch() == {}

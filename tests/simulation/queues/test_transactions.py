@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from broker.config.group_settings import EXACTLY_ONCE
+from broker.config.group_settings import (
+    DEAD_LETTER_TOPIC,
+    DELIVERY_COUNT_LIMIT,
+    EXACTLY_ONCE,
+    MAX_RECORD_LOCKS,
+)
 from tests.simulation.backup.site import Site
 from tests.simulation.queues.scene import LOCK_MS, OK, Consumer, Scene, Worker
 from tests.support.raw.share import ACCEPT, REJECT, RELEASE
 from tests.support.sim.deployment import Deployment
+from tests.support.sim.transactions import Caller
+from txn import keys
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 
@@ -169,3 +176,59 @@ def test_a_backup_has_the_acknowledgements_of_exactly_its_transactions(old_size:
     new.restart()
     restored = Scene(new)
     assert (restored.committed(), Consumer(restored).fetch()) == ([b"included"], {0: 2, 2: 2})
+
+
+def test_repeated_partitions_add_up_and_lists_may_be_long(single: Scene) -> None:
+    holding(single)
+    worker = Worker(single)
+    lists = {3: "ack:2\0", 1: "ack:0" + ",0" * 3_000, 2: "ack:1"}
+    entries = [{"committed_offset": offset, "committed_metadata": text} for offset, text in lists.items()]
+    producer = {"transactional_id": "x", "producer_id": worker.producer.producer_id}
+    single.ask(
+        ApiKey.TXN_OFFSET_COMMIT, 5, **producer, group_id="q", topics=[{"name": "t", "partitions": entries}]
+    )
+    assert (worker.end(), single.progress()) == (OK, (3, 1))
+
+
+def test_a_stale_worker_does_not_archive_the_last_delivery_of_another(single: Scene) -> None:
+    single.configure({DELIVERY_COUNT_LIMIT: 2})
+    consumer, stale, worker = holding(single, 2), Worker(single), Worker(single, "y")
+    assert consumer.acknowledge({0: ACCEPT, 1: RELEASE}) is OK
+    assert consumer.fetch() == {1: 2}
+    assert (stale.acknowledge(0, 1), stale.end(commit=False)) == (CONFLICT, OK)
+    assert worker.acknowledge(1) is worker.end() is OK
+
+
+def test_undelivered_records_cannot_be_scattered_without_limit(single: Scene) -> None:
+    single.configure({MAX_RECORD_LOCKS: 100})
+    single.put(500)
+    assert single.reset(0) is OK
+    assert Worker(single).acknowledge(*range(0, 500, 2)) is CONFLICT
+
+
+def test_a_veto_spares_an_older_transaction_whose_offset_was_overwritten() -> None:
+    scene = Scene(Deployment(1, coordinator_shards=1))
+    holding(scene)
+    innocent, hostile = Worker(scene, timeout_ms=DURABLE_MS), Worker(scene, "y")
+    assert Caller.of(innocent.producer).commit_offset(5, group="g") is OK
+    scene.ask(
+        ApiKey.OFFSET_COMMIT, 8, group_id="g", topics=[{"name": "t", "partitions": [{"committed_offset": 2}]}]
+    )
+    assert (hostile.acknowledge(99), hostile.end()) == (CONFLICT, ErrorCode.transaction_abortable)
+    scene.brokers.restart()
+    assert innocent.end() is OK
+    scene.advance(2_000)
+    assert not scene.brokers.single.store_of("g").count(keys.SUPERSEDED)
+
+
+def test_a_restore_without_settings_keeps_archiving_records_and_skips_a_group_of_another_type() -> None:
+    old = Site(1)
+    scene = Scene(old)
+    scene.configure({DEAD_LETTER_TOPIC: "dlq.absent"})
+    assert holding(scene, 2).acknowledge({0: ACCEPT, 1: REJECT}) is OK
+    old.sealog("group", "seek", "g", "-t", "t", "--to", "start", "-y")
+    old.back_up()
+    new = Site(1, old)
+    new.client().ask(ApiKey.ALTER_SHARE_GROUP_OFFSETS, 0, group_id="g")
+    assert new.restore("t") == {"t": "restored"}
+    assert Consumer(Scene(new)).fetch() == {1: 2}
