@@ -16,7 +16,6 @@ from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
-    nothing_is_lost,
     topic_ranges,
 )
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lags
@@ -29,6 +28,7 @@ from tests.simulation.cluster.harness.sim_transactors import (
 )
 from tests.simulation.cluster.mutants import offset_mutants
 from tests.support.sim.groups import Member, committed
+from tests.support.sim.world import nothing_is_lost
 from txn import keys
 from txn.messages import Committed, Joined, Prepare, Resolve
 from txn.participant.participant import Participant
