@@ -253,6 +253,8 @@ def test_offsets_are_released_if_the_transactions_shard_lost_it():
 @both_protocols
 def test_durable_transaction_keeps_its_offsets_when_all_nodes_lose_power(protocol):
     scene = Scene(protocol, timeout_ms=DURABLE_MS)
+    # Unflushed offsets must not survive by chance.
+    scene.cluster.crash_disk = partial(scene.cluster.crash_disk, keep="none")
     assert scene.send(7) is OK
     scene.reboot(scene.cluster.names)
     assert scene.send(8, partition=1) is OK

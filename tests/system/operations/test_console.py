@@ -295,7 +295,8 @@ def test_keyboard_themes_and_empty_and_error_states(tmp_path: Path, page: Page) 
         expect(page.locator("main")).to_contain_text("1 of 1")
         for key, text in (
             ("3", "No consumer groups yet"),
-            ("4", "No open transactions"),
+            ("4", "No queues yet"),
+            ("5", "No open transactions"),
             ("2", "No topics yet"),
         ):
             page.keyboard.press(key)
