@@ -82,7 +82,7 @@ class Pipeline:
 
     def make_topics(self) -> None:
         with Cluster(client_settings(self._broker)) as cluster:
-            for topic in (RAW, CLEAN, DELAYS, *TRANSFER_TOPICS):
+            for topic in (RAW, CLEAN, DELAYS):
                 cluster.create_topic(topic, PARTITIONS)
 
     def feed(self) -> None:

@@ -20,7 +20,10 @@ import duckdb
 from confluent_kafka import KafkaException, Producer
 
 from examples.pipeline.tables import TRANSFER_TOPICS
+from pyspark_sealog.client.cluster import Cluster
+from pyspark_sealog.client.settings import client_settings
 
+_PARTITIONS: Final = 2
 _TIMEOUT_S: Final = 30
 _CANCELLED_SHARE: Final = 0.1
 
@@ -28,6 +31,9 @@ _CANCELLED_SHARE: Final = 0.1
 @contextmanager
 def writing(bootstrap: str, topics: tuple[str, str] = TRANSFER_TOPICS, writers: int = 4) -> Iterator[None]:
     """Write overlapping transfers until the block ends. Some are cancelled, which aborts their transaction."""
+    with Cluster(client_settings({"kafka.bootstrap.servers": bootstrap})) as cluster:
+        for topic in topics:
+            cluster.create_topic(topic, _PARTITIONS)
     stop = threading.Event()
 
     def write(number: int) -> None:

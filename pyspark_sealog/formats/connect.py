@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import base64
+import zlib
+from collections.abc import Collection
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, Final
@@ -70,9 +72,16 @@ _SCALARS: Final = {
 }
 
 
-def split(record: bytes) -> tuple[WriterSchema, bytes]:
+def schema_id_of(record: bytes) -> int:
+    """Return a checksum of a valid record's schema, by which a user can name it."""
+    return zlib.crc32(bytes(_ENVELOPES.decode(record).schema))
+
+
+def split(record: bytes, rejected: Collection[int] = ()) -> tuple[WriterSchema, bytes]:
     """Return the schema that a record carries, and its payload. Raises DecodeError."""
     try:
+        if rejected and (schema_id := schema_id_of(record)) in rejected:
+            raise DecodeError(f"schema id {schema_id} is rejected")
         envelope = _ENVELOPES.decode(record)
         return _writer_schema(bytes(envelope.schema)), bytes(envelope.payload)
     except (msgspec.DecodeError, RecursionError) as error:

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import pyarrow as pa
@@ -20,6 +20,9 @@ from pyspark_sealog.formats.widening import widen
 from wire.schemas.errors import DecodeError, SchemaError, UnknownSchemaError
 from wire.schemas.registry import HEADER_BYTES, Registry, Schema, schema_id_of
 from wire.schemas.settings import RegistrySettings
+
+if TYPE_CHECKING:
+    from pyspark_sealog.formats.protobuf import ProtobufFile
 
 Split = Callable[[bytes], tuple[WriterSchema, bytes]]
 """Returns the schema and the payload of a record."""
@@ -106,6 +109,7 @@ class RegisteredSchemas:
         self._format = format_
         self._rejected = rejected
         self._by_header: dict[bytes, Split] = {}
+        self._reader_message: tuple[Schema, str] | None = None
         self.unknown: set[int] = set()
 
     def split(self, record: bytes) -> tuple[WriterSchema, bytes]:
@@ -122,30 +126,39 @@ class RegisteredSchemas:
             raise DecodeError(f"schema id {schema_id} is rejected")
         if schema_id not in self.unknown:
             try:
-                return _splitter(self._checked(self._registry.by_id(schema_id), "it"))
+                return self._splitter(self._checked(self._registry.by_id(schema_id), "it"))
             except UnknownSchemaError:
                 self.unknown.add(schema_id)
             except SchemaError as error:
                 raise SchemaError(f"cannot use schema id {schema_id}: {error}") from error
         raise DecodeError(f"schema id {schema_id} is not in the schema registry")
 
-    def shape(self, subject: str, version: str, message: str | None) -> Shape:
-        """Return the shape of a subject's version, which is a number or "latest".
+    def _splitter(self, schema: Schema) -> Split:
+        if schema.format == "avro":
+            only = _avro_schema(schema)
+            return lambda payload: (only, payload)
+        if self._reader_message is None:
+            return _protobuf_file(schema).split
+        reader, name = self._reader_message
+        return partial(_protobuf_file(schema).split_as, _protobuf_file(reader).message(name))
+
+    def read_as(self, subject: str, version: str, message: str | None) -> Shape:
+        """Make a subject's version, which is a number or "latest", the reader schema, and return its shape.
 
         Without `message`, a Protobuf schema stands for the first message of the subject's version 1 if it still has
         that, because later versions may put helper messages above it. Otherwise it stands for its own first message.
         """
         schema = self._checked(self._registry.by_subject(subject, version), f"subject {subject}")
         if self._format == "avro":
-            return _splitter(schema)(b"")[0].shape
-        from pyspark_sealog.formats.protobuf import ProtobufFile
-
-        file = ProtobufFile(schema)
+            return _avro_schema(schema).shape
+        file = _protobuf_file(schema)
         candidates = file.names
         if message is None and len(file.names) > 1:
             with suppress(SchemaError):  # Version 1 may have been deleted.
-                candidates = ProtobufFile(self._registry.by_subject(subject, "1")).names[:1] + file.names
-        return file.message(message or next((name for name in candidates if name in file.names), "")).shape
+                candidates = _protobuf_file(self._registry.by_subject(subject, "1")).names[:1] + file.names
+        message = message or next((name for name in candidates if name in file.names), "")
+        self._reader_message = schema, message
+        return file.message(message).shape
 
     def _checked(self, schema: Schema, what: str) -> Schema:
         if schema.format != self._format:
@@ -154,13 +167,15 @@ class RegisteredSchemas:
 
 
 @lru_cache(maxsize=256)
-def _splitter(schema: Schema) -> Split:
+def _avro_schema(schema: Schema) -> WriterSchema:
     # The libraries are imported on demand, because every planning step of Spark imports this module.
-    if schema.format == "avro":
-        from pyspark_sealog.formats.avro import writer_schema
+    from pyspark_sealog.formats.avro import writer_schema
 
-        only = writer_schema(schema)
-        return lambda payload: (only, payload)
+    return writer_schema(schema)
+
+
+@lru_cache(maxsize=256)
+def _protobuf_file(schema: Schema) -> ProtobufFile:
     from pyspark_sealog.formats.protobuf import ProtobufFile
 
-    return ProtobufFile(schema).split
+    return ProtobufFile(schema)

@@ -47,6 +47,11 @@ class ProtobufFile:
             raise DecodeError(f"invalid Protobuf data: the schema has no message at the indexes {list(path)}")
         return self.message(self._types.names[path]), payload[start:]
 
+    def split_as(self, reader: WriterSchema, payload: bytes) -> tuple[WriterSchema, bytes]:
+        """Like `split`, but parse any version of the reader's message as the reader's, by Protobuf's own rules."""
+        writer, data = self.split(payload)
+        return reader if writer.shape.name == reader.shape.name else writer, data
+
     def message(self, name: str) -> WriterSchema:
         """Raises SchemaError if the file has no message with this full name."""
         if name not in self._messages:
@@ -66,7 +71,7 @@ def _writer_schema(class_: Any) -> WriterSchema:
             raise DecodeError(f"invalid Protobuf data: {error}") from error
 
     # Only the outermost name is part of the encoding. The types of fields can be renamed freely.
-    return WriterSchema(replace(mapped.shape, name=class_.DESCRIPTOR.full_name), decode)
+    return WriterSchema(replace(mapped.shape, name=class_.DESCRIPTOR.full_name, is_message=True), decode)
 
 
 def _map_message(descriptor: Any, parents: tuple[str, ...]) -> Mapped:

@@ -51,6 +51,8 @@ class Shape(Struct, frozen=True, omit_defaults=True, cache_hash=True):
     """The full name, if the schema gives the type one."""
     aliases: tuple[str, ...] = ()
     """Earlier and later names, without their namespaces."""
+    is_message: bool = False
+    """A Protobuf message is identified by its full name. Avro ignores the namespace."""
     precision: int = 0
     scale: int = 0
 
@@ -163,6 +165,8 @@ def common_kind(a: Shape, b: Shape) -> str | None:
 
 
 def _share_a_name(a: Shape, b: Shape) -> bool:
+    if a.is_message or b.is_message:
+        return a.name == b.name
     return not {a.label, *a.aliases}.isdisjoint({b.label, *b.aliases})
 
 

@@ -19,6 +19,9 @@ Convert = Callable[[Any], Any]
 _INFINITIES: Final = {"infinity": 9223372036825200000, "-infinity": -9223372036832400000}
 """Debezium's numbers for PostgreSQL's infinite timestamps, which are the same in every unit."""
 UNBOUNDED_PRECISION: Final = 1_000
+"""Stands for a decimal whose schema gives no precision."""
+_MAX_SCALE: Final = 131_072
+"""PostgreSQL's limit. The scale is the number of zeros that a few bytes can add to a decimal's text."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -81,7 +84,9 @@ def mapped_map(key: Mapped, value: Mapped) -> Mapped:
 def mapped_decimal(precision: int, scale: int) -> Mapped:
     """Convert a number, or the big-endian bytes of its unscaled value. Spark has no negative scales."""
     stored_scale = max(scale, 0)
-    shape = Shape("decimal", precision=max(precision - scale, 0) + stored_scale, scale=stored_scale)
+    shape = Shape(
+        "decimal", precision=max(precision - scale + stored_scale, stored_scale, 1), scale=stored_scale
+    )
     if shape.precision > MAX_DECIMAL_PRECISION:
         return Mapped(shape, lambda value: f"{_decimal(value, scale):f}")
     return Mapped(shape, lambda value: _decimal(value, scale))
@@ -89,7 +94,10 @@ def mapped_decimal(precision: int, scale: int) -> Mapped:
 
 def _decimal(value: bytes | int | Decimal, scale: int) -> Decimal:
     # Unlike arithmetic, the constructor does not round to the context's 28 digits.
-    return Decimal(f"{int.from_bytes(value, signed=True)}e{-scale}" if isinstance(value, bytes) else value)
+    number = Decimal(f"{int.from_bytes(value, signed=True)}e{-scale}" if isinstance(value, bytes) else value)
+    if abs(number.adjusted()) > _MAX_SCALE:
+        raise ValueError(f"a decimal has more than {_MAX_SCALE:,} digits")
+    return number
 
 
 def _micros(millis: int) -> int:

@@ -58,7 +58,7 @@ class BatchBuilder:
                 continue
             assert options.registry is not None
             schemas = RegisteredSchemas(options.registry, format_.name)
-            shape = schemas.shape(format_.subject, format_.version, format_.message)
+            shape = schemas.read_as(format_.subject, format_.version, format_.message)
             types[side] = spark_type(shape)
             if not options.columns or {side, "error"} & set(options.columns):
                 self._decoders[side] = schemas, shape

@@ -62,7 +62,9 @@ class RangePartition(InputPartition):
 
 
 def plan_tasks(log: Log, options: SourceOptions, before: Cut, after: Cut) -> list[RangePartition]:
-    """Return the tasks that read what `after` has and `before` lacks. A new partition is read from its log start.
+    """Return the tasks that read what `after` has and `before` lacks.
+
+    A partition that `before` lacks is read from its log start, wherever that is when the task runs.
 
     Raises:
         DataLossError: Records or partitions are gone, and `failOnDataLoss` is true.
@@ -78,6 +80,7 @@ def plan_tasks(log: Log, options: SourceOptions, before: Cut, after: Cut) -> lis
             piece,
             uploaded.get(piece),
             selection(before, after, piece) if options.whole_transactions else None,
+            from_log_start=options.whole_transactions and piece.part not in before.ends,
         )
         for piece in pieces
     ]

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -33,16 +34,21 @@ from pyspark_sealog.formats.shapes import (
     record_of,
 )
 from pyspark_sealog.formats.values import VALUE_ERRORS
-from pyspark_sealog.formats.widening import child
+from pyspark_sealog.formats.widening import child, entries
 from pyspark_sealog.tables.keys import json_key_id, key_ids
 from pyspark_sealog.tables.layout import Layout
 from pyspark_sealog.tables.settings import REGISTRY_FORMATS, Format, TableSettings
 from wire.schemas.errors import DecodeError, SchemaError
+from wire.schemas.registry import schema_id_of
 
 _UNAVAILABLE: Final = b"__debezium_unavailable_value"
 _INCOMPLETE: Final = "the event lacks an unchanged TOAST value; set REPLICA IDENTITY FULL on the source table"
 _MEMBERS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw] | None)
 _REJECT_HINT: Final = "--reject-schema ID makes the records of a schema dead letters"
+_NO_ENVELOPE: Final = (
+    "--mode cdc needs Debezium's envelope with the fields op and after. "
+    f"--mode upsert takes events that are already unwrapped, and {_REJECT_HINT}"
+)
 
 
 class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -51,6 +57,8 @@ class Finding(msgspec.Struct, frozen=True, omit_defaults=True):
     side: str
     shape: Shape = NULL
     """A shape that the layout does not hold."""
+    schema_id: int | None = None
+    """The schema that has this shape or this problem."""
     unknown_id: int | None = None
     problem: str | None = None
     """Why the job must stop."""
@@ -153,30 +161,40 @@ class RecordDecoder:
         else:
             groups = self._as_written(data, notes)
             notes.findings += [
-                Finding(notes.side, one.shape) for one in groups if not holds(shape, one.shape)
+                Finding(notes.side, one.shape, self._schema_id(data, one, notes))
+                for one in groups
+                if not holds(shape, one.shape)
             ]
             groups = [one for one in groups if holds(shape, one.shape)]
         return assemble(groups, shape, len(data), notes.failures)
 
     def _as_written(self, data: pa.Array, notes: _Notes) -> list[Written]:
         registry = self._registries.get(notes.side)
+        split = (
+            registry.split if registry else partial(connect.split, rejected=self._settings.rejected_schemas)
+        )
         try:
-            groups = decode_as_written(
-                data.to_pylist(), registry.split if registry else connect.split, notes.failures
-            )
-            if notes.side == "value" and self._settings.mode == "cdc":
-                groups = [_rows_after_change(group, notes) for group in groups if group.shape != NULL]
+            groups = decode_as_written(data.to_pylist(), split, notes.failures)
         except SchemaError as error:
-            notes.findings.append(
-                Finding(notes.side, problem=f"{error}. {_REJECT_HINT}" if registry else str(error))
-            )
+            notes.findings.append(Finding(notes.side, problem=f"{error}. {_REJECT_HINT}"))
             return []
+        if notes.side == "value" and self._settings.mode == "cdc":
+            notes.findings += [
+                Finding(notes.side, schema_id=self._schema_id(data, one, notes), problem=_NO_ENVELOPE)
+                for one in groups
+                if one.shape != NULL and _row_shape(one.shape) == NULL
+            ]
+            groups = [_rows_after_change(one, notes) for one in groups if _row_shape(one.shape) != NULL]
         if registry and registry.unknown:
             notes.findings.append(Finding(notes.side, unknown_id=min(registry.unknown)))
         if notes.side == "key" and self._settings.is_keyed:
             return groups  # A key stays the same key if a field is renamed, or added with a default.
         # A default would make a row depend on whether it was written before or after its column was added.
         return [group._replace(shape=by_name_only(group.shape)) for group in groups]
+
+    def _schema_id(self, data: pa.Array, group: Written, notes: _Notes) -> int | None:
+        id_of = schema_id_of if notes.side in self._registries else connect.schema_id_of
+        return id_of(data[group.rows[0]].as_py()) if group.rows else None
 
     def _json_texts(self, data: pa.Array, notes: _Notes) -> Iterator[str | None]:
         for row, text in enumerate(data.to_pylist()):
@@ -188,7 +206,7 @@ class RecordDecoder:
 
     def _json_text(self, text: bytes, row: int, notes: _Notes) -> str | None:
         members = _members(text)
-        if members and members.keys() == {"schema", "payload"} and notes.side not in self._keep_envelope:
+        if members and _is_envelope(members) and notes.side not in self._keep_envelope:
             text = bytes(members["payload"])
             if (members := _members(text)) is None:
                 return None
@@ -238,27 +256,38 @@ def _members(text: bytes) -> dict[str, Any] | None:
     return members
 
 
+def _is_envelope(members: dict[str, Any]) -> bool:
+    return members.keys() == {"schema", "payload"} and bytes(members["schema"]).startswith((b"{", b"null"))
+
+
+def _row_shape(event: Shape) -> Shape:
+    """Return the shape of `after` in Debezium's envelope, or NULL for any other shape."""
+    fields = {one.name: one.shape for one in event.fields}
+    is_event = fields.get("op", NULL).kind == "string" and fields.get("after", NULL).kind == "record"
+    return fields["after"] if is_event else NULL
+
+
+def _unavailable(values: pa.Array, shape: Shape) -> list[int]:
+    """Return the indices of the values that contain Debezium's placeholder."""
+    if shape.kind in ("string", "bytes"):
+        return list(pc.indices_nonzero(pc.equal(values.cast(pa.binary()), _UNAVAILABLE)).to_pylist())
+    if shape.kind in ("array", "map"):
+        offsets, parts = entries(values)
+        inside = _unavailable(parts[0], shape.fields[0].shape)
+        return [int(after) - 1 for after in np.searchsorted(offsets.to_numpy(), inside, "right")]
+    return [at for one in shape.fields for at in _unavailable(child(values, one.name), one.shape)]
+
+
 def _rows_after_change(events: Written, notes: _Notes) -> Written:
     """Return the `after` of Debezium's change events. The deletes are left out, so that they become tombstones."""
-    fields = {one.name: one.shape for one in events.shape.fields}
-    if fields.get("op", NULL).kind != "string" or fields.get("after", NULL).kind != "record":
-        raise SchemaError(
-            f"--mode cdc needs Debezium's envelope with the fields op and after, but {events.shape.label} has "
-            f"{', '.join(fields) or 'no fields'}; use --mode upsert for events that are already unwrapped"
-        )
-    after = child(events.values, "after")
-    for one in fields["after"].fields:
-        if one.shape.kind in ("string", "bytes"):
-            unavailable = pc.equal(child(after, one.name).cast(pa.binary()), _UNAVAILABLE)
-            notes.failures |= {
-                events.rows[at]: _INCOMPLETE for at in pc.indices_nonzero(unavailable).to_pylist()
-            }
+    shape, after = _row_shape(events.shape), child(events.values, "after")
+    notes.failures |= {events.rows[at]: _INCOMPLETE for at in _unavailable(after, shape)}
     changes = zip(
         child(events.values, "op").to_pylist(), after.is_valid().to_pylist(), events.rows, strict=True
     )
     is_event = events.values.is_valid().to_pylist()
     kept = [at for at, change in enumerate(changes) if is_event[at] and _has_row(*change, notes)]
-    return Written(fields["after"], [events.rows[at] for at in kept], after.take(pa.array(kept, pa.int64())))
+    return Written(shape, [events.rows[at] for at in kept], after.take(pa.array(kept, pa.int64())))
 
 
 def _has_row(operation: object, has_after: bool, row: int, notes: _Notes) -> bool:
@@ -285,7 +314,9 @@ def evolve(settings: TableSettings, layout: Layout, reports: Iterable[bytes]) ->
             for side, stored in (("key", layout.key), ("value", layout.value))
         )
     except SchemaError as error:
-        raise TableError(f"topic {settings.topic}: {error}") from None
+        ids = sorted({f"{one.schema_id} ({one.shape.name or one.side})" for one in findings if one.schema_id})
+        new = f". The new schema ids are {', '.join(ids)}" if ids else ""
+        raise TableError(f"topic {settings.topic}: {error}{new}") from None
     return Layout(key, value)
 
 

@@ -9,12 +9,13 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import ClassVar, Final
 
+from msgspec.structs import replace
 from py4j.protocol import Py4JJavaError
 from pyspark.errors import AnalysisException, PySparkException
 from pyspark.sql import DataFrame
 
 from pyspark_sealog.errors import TableError
-from pyspark_sealog.tables.evolution import quoted
+from pyspark_sealog.tables.evolution import quoted, type_sql
 from pyspark_sealog.tables.position import MARKER, Position, Version
 from pyspark_sealog.tables.table import Table, is_location
 from pyspark_sealog.tables.upserts import DELETED
@@ -62,17 +63,22 @@ class DeltaTable(Table):
         return True
 
     def versions(self) -> Iterator[Version]:
-        oldest = math.inf
+        below, restored_at = math.inf, 0
         for limit in (f"LIMIT {_RECENT_COMMITS}", ""):
             history = self.spark.sql(f"DESCRIBE HISTORY {self.name} {limit}")
-            commits = history.select("version", "operation", "userMetadata").collect()
-            for version, operation, metadata in sorted(commits, reverse=True):
-                # RESTORE removes rows but keeps the history, so the positions before it no longer describe the table.
+            commits = history.select("version", "operation", "operationParameters", "userMetadata").collect()
+            for version, operation, parameters, metadata in sorted(commits, reverse=True):
+                if version >= below:
+                    continue
+                below = version
                 if operation == "RESTORE":
-                    return
-                if version < oldest and (metadata or "").startswith(MARKER):
-                    oldest = version
-                    yield Version(version, Position.from_json(metadata))
+                    if parameters.get("version") is None:
+                        return  # The history does not say which version a timestamp meant.
+                    below, restored_at = int(parameters["version"]) + 1, max(restored_at, version)
+                elif (metadata or "").startswith(MARKER):
+                    # RESTORE keeps the transaction version, so the batch number must not go back.
+                    position = Position.from_json(metadata)
+                    yield Version(version, replace(position, batch=max(position.batch, restored_at)))
 
     def first_batch(self) -> int:
         # Delta remembers transaction versions longer than history. No batch number exceeds the table's version.
@@ -87,7 +93,9 @@ class DeltaTable(Table):
 
     def rewrite(self, convert: Callable[[DataFrame], DataFrame], position: Position) -> None:
         detail = self.spark.sql(f"DESCRIBE DETAIL {self.name}").collect()[0]
-        writer = convert(self.read()).write.format("delta").mode("overwrite").option("overwriteSchema", True)
+        rows = convert(self.read())
+        self._enable_features(type_sql(rows.schema))
+        writer = rows.write.format("delta").mode("overwrite").option("overwriteSchema", True)
         with self._committing(position):
             writer.save(detail["location"], partitionBy=detail["partitionColumns"] or None)
 
@@ -126,9 +134,13 @@ class DeltaTable(Table):
                 f"the topic's schema needs {clause}. Not all Delta readers support that; if yours do, run "
                 f"ALTER TABLE {self.name} SET TBLPROPERTIES ('delta.enableTypeWidening' = 'true')"
             )
-        if re.search(r"[ <]timestamp_ntz", clause):  # Only CREATE TABLE turns this feature on by itself.
-            super()._alter("SET TBLPROPERTIES ('delta.feature.timestampNtz' = 'supported')")
+        self._enable_features(clause)
         super()._alter(clause)
+
+    def _enable_features(self, types_sql: str) -> None:
+        """Turn on the table features that new columns need. Only CREATE TABLE does that by itself."""
+        if re.search(r"[ <]timestamp_ntz", types_sql):
+            super()._alter("SET TBLPROPERTIES ('delta.feature.timestampNtz' = 'supported')")
 
 
 def _ignore_conflict(error: Exception) -> None:

@@ -96,6 +96,8 @@ def _advance(
         # A partition that was added starts at 0, so that records which expired unread are reported as lost.
         start = Cut(dict.fromkeys(target.ends, 0) | position.cut.ends, position.cut.excluded)
         end = target.step_from(start.ends, writer.settings.max_offsets_per_batch)
+        if writer.position is None and writer.settings.starting_offsets is None and end == target:
+            start = Cut({})  # Retention goes on during a new table's first batch, which is no loss.
         tasks = plan_tasks(cluster, writer.settings.source(), start, end)
         progress = writer.write(position, tasks, end, snapshot if end == target else None)
         position = progress.position

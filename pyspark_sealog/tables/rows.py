@@ -119,7 +119,7 @@ def _decode(records: Input, settings: TableSettings, layout: Layout) -> DataFram
     keep_envelope = [
         side
         for side, schema in json_schemas.items()
-        if "payload" in schema.names and set(schema.names) <= {"schema", "payload"}
+        if "payload" in schema.names and ("schema" in schema.names or len(schema) == 1)
     ]
     decoder, read = RecordDecoder(settings, layout, keep_envelope), records.read
     output = spark_type(decoder.output)

@@ -92,6 +92,11 @@ class TableSettings:
         """Whether the table has one row per key."""
         return self.mode != "append"
 
+    @property
+    def has_writer_schemas(self) -> bool:
+        """Whether the records decide the table's columns."""
+        return self.key.is_self_describing or self.value.is_self_describing
+
     def source(self) -> SourceOptions:
         """Return the options with which the job reads the topic's records as bytes."""
         own = {

@@ -10,8 +10,9 @@ from typing import ClassVar, Final, Self
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F
-from pyspark.sql.types import StructType
+from pyspark.sql.types import DataType, StructType
 
+from pyspark_sealog.errors import TableError
 from pyspark_sealog.tables.evolution import alterations, quoted, type_sql
 from pyspark_sealog.tables.position import Position, Version
 from pyspark_sealog.tables.upserts import DELETED, merge_clauses
@@ -127,6 +128,14 @@ class Table(ABC):
             self._alter(clause)
         fields = [*self._schema(), *(field for field in rows.schema if field.name == DELETED)]
         return rows.to(StructType(fields))
+
+    def can_take(self, column: str, type_: DataType) -> bool:
+        """Return whether `prepare` can give an existing column this type."""
+        try:
+            clauses = list(alterations(self._schema(), StructType().add(column, type_)))
+        except TableError:
+            return False
+        return all(clause.startswith("ADD") for clause in clauses) or self.widens_in_place()
 
     def append(self, rows: DataFrame) -> None:
         """Add rows without a position, and create the table if necessary."""

@@ -91,6 +91,11 @@ class TableWriter:
                 position.check_continues(*identity)
                 self.position = position
                 return position
+            if has_rows and settings.has_writer_schemas:
+                raise TableError(
+                    "the table has rows, but its history does not say which offsets and schemas they have. "
+                    "Restore or roll it back to a version that the job wrote, by number, or use a new table"
+                )
             if has_rows and settings.starting_offsets is None:
                 raise TableError(
                     "the table has rows, but its history does not say which offsets they cover. It was written by "
@@ -122,7 +127,9 @@ class TableWriter:
         if not tasks and self.position is not None:
             after = replace(before, batch=before.batch + 1, offsets=end.to_json(), snapshot=snapshot)
             self._table.commit(self._table.read().limit(0), after)
-            return Progress(self._confirm(after), 0, 0)
+            self._confirm(after)
+            self._compact_if_due(after)
+            return Progress(after, 0, 0)
         records = from_topic(self._table.spark, settings.source(), tasks)
         with decoded(records, settings, self._guess_layout(before.layout, tasks)) as batch:
             total = batch.valid + batch.invalid
@@ -138,8 +145,7 @@ class TableWriter:
             dead = before.dead_letters + batch.invalid
             after = replace(after, offsets=end.to_json(), snapshot=snapshot, dead_letters=dead)
             self._commit(rows, after)
-        if settings.compact_every and after.batch % settings.compact_every == 0:
-            self._compact(after)
+        self._compact_if_due(after)
         return Progress(after, batch.valid, batch.invalid)
 
     def replay_dead_letters(self) -> Progress:
@@ -170,11 +176,7 @@ class TableWriter:
     def _guess_layout(self, layout: Layout, tasks: Sequence[RangePartition]) -> Layout:
         """Look at a new table's first records, so that its first and largest batch is rarely decoded twice."""
         settings, options = self.settings, self.settings.source()
-        if (
-            layout == Layout()
-            and tasks
-            and (settings.key.is_self_describing or settings.value.is_self_describing)
-        ):
+        if layout == Layout() and tasks and settings.has_writer_schemas:
             with closing(read_partition(options, BatchBuilder(options.columns), tasks[0])) as batches:
                 if (first := next(batches, None)) is not None:
                     sample = RecordDecoder(settings, layout).decode(first[:_SAMPLE_RECORDS])
@@ -190,6 +192,15 @@ class TableWriter:
             for path, old, new in before.layout.retyped_in(batch.layout)
             if not (is_widening(spark_type(old), spark_type(new)) and table.widens_in_place())
         ]
+        if batch.layout != before.layout and table.exists():
+            self._confirm(self.position)  # Another job may have changed the columns in the meantime.
+            self._check_new_columns(before.layout, batch.layout)
+            # A job that died before its commit may have added empty columns, with the types of fewer schemas.
+            changes = changes or [
+                f"the type of {one.name}"
+                for one in batch.layout.columns()
+                if one not in before.layout.columns() and not table.can_take(one.name, spark_type(one.shape))
+            ]
         if changes:
             reason = f"a schema of topic {before.topic} changes {' and '.join(changes)}"
             if not self.settings.rewrite:
@@ -199,6 +210,16 @@ class TableWriter:
             table.rewrite(lambda stored: converted(stored, old, batch.layout), before)
             self._confirm(before)
         return table.prepare(rows), replace(before, batch=before.batch + 1, layout=batch.layout)
+
+    def _check_new_columns(self, old: Layout, new: Layout) -> None:
+        """A rewrite keeps only what the layout describes, so the layout must not take over a column with values."""
+        stored = self._table.read()
+        for name in set(old.other_columns(stored.columns, old)) - set(old.other_columns(stored.columns, new)):
+            if not stored.where(f"{quoted(name)} IS NOT NULL").isEmpty():
+                raise TableError(
+                    f"column {name} has values that another format or program wrote; "
+                    "check the format options, or use another table"
+                )
 
     def _commit(self, rows: DataFrame, position: Position) -> None:
         if self.settings.is_keyed:
@@ -221,15 +242,24 @@ class TableWriter:
                 changes_query(batch, self._table.name, deletes, payload)
             ).localCheckpoint()
 
-    def _confirm(self, position: Position) -> Position:
+    def _confirm(self, position: Position | None) -> None:
         self.position = self._table.position()
         if self.position != position:
-            raise CommitConflictError(f"another writer changed the table of topic {position.topic} first")
-        return position
+            raise CommitConflictError(
+                f"another writer changed the table of topic {self.settings.topic} first"
+            )
 
-    def _compact(self, position: Position) -> None:
-        # A dead letter may be replayed at any time, and must not bring back a row that was deleted after it.
-        if self._deletes.exists() and not position.dead_letters:
+    def _expects_older_records(self, position: Position) -> bool:
+        """A dead letter can be replayed at any time, and a backlog can hold records of any age."""
+        if position.snapshot is None:
+            return True
+        of_topic = F.col("topic_id") == position.topic_id
+        return self._dead_letters.exists() and not self._dead_letters.read().where(of_topic).isEmpty()
+
+    def _compact_if_due(self, position: Position) -> None:
+        if not self.settings.compact_every or position.batch % self.settings.compact_every:
+            return
+        if self._deletes.exists() and not self._expects_older_records(position):
             oldest_s = time.time() - 3600 * self.settings.delete_retention_hours
             self._deletes.delete_where(f"stored_at < timestamp_millis({int(oldest_s * 1000)})")
         for table in (self._table, self._dead_letters, self._deletes):

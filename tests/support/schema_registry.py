@@ -7,7 +7,6 @@ soak runs repeat the tests against Apicurio Registry, an independent implementat
 import io
 import json
 import subprocess
-import tarfile
 import threading
 import time
 import urllib.request
@@ -90,8 +89,8 @@ def apicurio_registry(folder: Path) -> Iterator[str]:
     java = require_program("java", "the schema registry cannot run")
     require_program("mvn", "the schema registry cannot be fetched")
     pom = CHECKOUT / "tests" / "support" / "spark" / "registry" / "pom.xml"
-    with tarfile.open(next(jars(pom, CACHE / "registry").glob("*.tar.gz"))) as archive:
-        archive.extractall(folder, filter="data")
+    archive = next(jars(pom, CACHE / "registry").glob("*.tar.gz"))
+    subprocess.run(["tar", "-xzf", archive, "-C", folder], check=True)
     port = free_port()
     options = ["-XX:TieredStopAtLevel=1", "-Dquarkus.http.host=127.0.0.1", f"-Dquarkus.http.port={port}"]
     log = folder / "registry.log"

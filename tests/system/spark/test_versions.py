@@ -47,6 +47,7 @@ def test_delta_tables(version: str, tmp_path: Path) -> None:
 
 def test_the_source_and_the_sink_on_pyspark_4_1(tmp_path: Path) -> None:
     paths = [str(HERE / name) for name in ("test_source.py", "test_sink.py")]
+    paths.append(f"{HERE}/test_whole_transactions.py::test_sparks_checkpoint_remembers_a_skipped_transaction")
     # These two need maxOffsetsPerTrigger, which the source refuses on this version.
     selection = "not obeys_the_rate_limit and not lost_commit_response"
     run_tests("4.1.4", "delta", tmp_path / "tests", "--soak", "-k", selection, *paths)

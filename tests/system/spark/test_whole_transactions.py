@@ -2,17 +2,21 @@
 
 import json
 from collections import Counter
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 import pytest
+from pyspark.sql import SparkSession
 
 from examples.pipeline import transfers
 from pyspark_sealog.client.cluster import Cluster
 from pyspark_sealog.errors import OptionError
 from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.harness.without_jvm import batch_reader, read_numbers, stream_reader
+from tests.system.spark.session import run_to_end
 from tests.system.spark.tables.readers import TIMEOUT_S, begin, transact
+from wire.client.metadata import TopicPartition
 
 
 class Stream:
@@ -78,6 +82,15 @@ def test_no_batch_is_torn_under_16_overlapping_writers(admin: Topics) -> None:
     assert sorted(read) == sorted(record.key.decode() for name in names for record in admin.snapshot(name))
 
 
+def test_retention_after_the_snapshot_is_no_loss_for_a_read_from_the_log_start(topics: Topics) -> None:
+    topic = topics.create()
+    topics.append_numbers(topic, range(3))
+    reader = batch_reader(topics.options(subscribe=topic, wholeTransactions=True))
+    tasks = reader.partitions()
+    topics.delete_records(TopicPartition(topic, 0), 1)
+    assert read_numbers(reader, tasks) == [1, 2]
+
+
 def test_a_rate_limit_marks_the_batches_that_end_between_snapshots(topics: Topics) -> None:
     topic = topics.create()
     transact(topics.settings.servers_text, topic, numbers(0, 2, 4))
@@ -117,3 +130,28 @@ def test_a_snapshot_is_taken_only_on_request_and_after_a_change(
 def test_options_that_would_tear_transactions_are_refused(options: dict[str, str], message: str) -> None:
     with pytest.raises(OptionError, match=message):
         batch_reader(options | {"subscribe": "t", "wholeTransactions": "true"})
+
+
+@pytest.mark.soak
+def test_sparks_checkpoint_remembers_a_skipped_transaction(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    bootstrap, topic = topics.settings.servers_text, topics.create(2)
+    options = topics.options(subscribe=topic, wholeTransactions=True, startingOffsets="earliest")
+    batches = []
+    writer = (
+        spark.readStream.format("sealog")
+        .options(**options)
+        .load()
+        .writeStream.foreachBatch(
+            lambda frame, _: batches.append(sorted(int(row.value) for row in frame.collect()))
+        )
+        .option("checkpointLocation", str(tmp_path))
+        .trigger(availableNow=True)
+    )
+    slow = begin(bootstrap, topic, numbers(0))
+    transact(bootstrap, topic, numbers(2, 3))
+    run_to_end(writer.start)
+    slow.commit_transaction(TIMEOUT_S)
+    run_to_end(writer.start)
+    assert batches == [[2, 3], [0]]

@@ -9,7 +9,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
+from pyspark.sql import SparkSession
 
+from broker.testing.ports import free_port
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.spark.harness.jars import TABLE_FORMAT, runtime_setting
 from tests.system.spark.harness.standalone import standalone
@@ -114,3 +116,25 @@ def test_the_job_runs_on_a_standalone_master_with_default_settings(topics: Topic
         run = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True)
     assert run.returncode == 0, run.stdout + run.stderr
     assert read_table(tmp_path / "table", RECORD_COLUMNS) == consume(bootstrap, topic, 2) != []
+
+
+@pytest.mark.soak
+def test_the_job_runs_through_spark_connect(spark: SparkSession, topics: Topics, tmp_path: Path) -> None:
+    bootstrap, topic, port = topics.settings.servers_text, topics.create(), free_port()
+    transact(bootstrap, topic, [(0, b"a", b'{"n": 1}'), (0, b"b", b"{}"), (0, b"b", None), (0, b"c", b"{")])
+    command = [
+        *(sys.executable, "-m", "pyspark_sealog.tables", "--topic", topic, "--table", "./table"),
+        *("--format", TABLE_FORMAT, "--bootstrap-server", bootstrap, "--master", f"sc://127.0.0.1:{port}"),
+        *("--mode", "upsert", "--value-schema", "n int", "--once"),
+    ]
+    jvm, context = spark._jvm, spark.sparkContext._jsc.sc()
+    context.conf().set("spark.connect.grpc.binding.port", str(port))
+    server = jvm.org.apache.spark.sql.connect.service.SparkConnectService
+    server.start(context)
+    try:
+        run = subprocess.run(command, cwd=tmp_path, env=spark_environment(), capture_output=True, text=True)
+    finally:
+        server.stop(jvm.scala.Option.empty(), jvm.scala.Option.empty())
+    assert run.returncode == 0, run.stdout + run.stderr
+    assert read_table(tmp_path / "table", "_kafka_key, n") == [(b"a", 1)]
+    assert read_table(tmp_path / "table_dead_letters", "key") == [(b"c",)]

@@ -1,5 +1,6 @@
 """Dead letters are limited, stored once, and can be replayed."""
 
+import shutil
 from pathlib import Path
 from unittest.mock import patch
 
@@ -43,3 +44,20 @@ def test_corrected_dead_letters_are_replayed_once_despite_a_crash(
     assert run("--replay-dead-letters").endswith("t: 2 dead letters replayed, 1 remain\n")
     assert read_table(tmp_path / "table", "n") == [(n,) for n in expected]
     assert read_table(tmp_path / "table_dead_letters", "value") == [(b"{}{}",)]
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("spark")
+def test_a_recreated_topic_stores_its_dead_letters_beside_the_old_ones(
+    topics: Topics, tmp_path: Path
+) -> None:
+    bootstrap, topic = topics.settings.servers_text, topics.create()
+    topics.append_numbers(topic, [1])
+    run_command(bootstrap, topic, tmp_path, *SCHEMA)
+    topics.delete(topic)
+    topics.create_topic(topic, 1, {"retention.ms": "-1"})
+    topics.append_numbers(topic, [2])
+    assert "holds an earlier topic" in run_command(bootstrap, topic, tmp_path, *SCHEMA, exit_code=1)
+    shutil.rmtree(tmp_path / "table")
+    assert "1 dead letters" in run_command(bootstrap, topic, tmp_path, *SCHEMA)
+    assert sorted(read_table(tmp_path / "table_dead_letters", "value")) == [(b"1",), (b"2",)]

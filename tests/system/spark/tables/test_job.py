@@ -10,7 +10,7 @@ import pytest
 from pyspark.sql import DataFrame, SparkSession
 
 from pyspark_sealog.errors import TableError
-from pyspark_sealog.tables.job import TableJob
+from pyspark_sealog.tables.job import TableJob, read_common_snapshot
 from pyspark_sealog.tables.position import Position
 from pyspark_sealog.tables.settings import Format, TableSettings
 from pyspark_sealog.tables.writer import TableWriter
@@ -48,6 +48,8 @@ def test_append_has_each_committed_record_once_although_two_jobs_write(
     expected = consume(bootstrap, topic, 2)
     assert len(expected) == 6
     assert read_table(tmp_path / "table", RECORD_COLUMNS) == expected
+    (common,) = read_common_snapshot(tables[0])
+    assert (common.position.batch, common.rows.count()) == (2, 6)
     assert [path.name for path in tmp_path.iterdir()] == ["table"]
 
 
@@ -220,12 +222,23 @@ def test_a_running_job_notices_that_its_table_was_rolled_back(
     if TABLE_FORMAT == "iceberg":
         first = spark.sql(f"SELECT snapshot_id FROM {name}.history ORDER BY made_current_at").first()[0]
         spark.sql(f"CALL named.system.rollback_to_snapshot('{name}', {first})")
-        assert catch_up(job) == [(2, 0, 0)]
     else:
         spark.sql(f"RESTORE TABLE {name} TO VERSION AS OF 1")
-        with pytest.raises(TableError, match="Continue with --starting-offsets"):
-            catch_up(job)
-        settings = TableSettings(topic, topics.options(), starting_offsets={0: 1})
-        tables = TableClass(spark, name), TableClass(spark, f"{name}_dead")
-        assert catch_up(TableJob(TableWriter(settings, *tables))) == [(2, 0, 0)]
+    assert catch_up(job) == [(2, 0, 0)]
     assert sorted(row["_kafka_offset"] for row in spark.table(name).collect()) == [0, 1, 2]
+
+
+@pytest.mark.soak
+@pytest.mark.skipif(TABLE_FORMAT != "iceberg", reason="only Iceberg has expire_snapshots")
+def test_the_position_survives_the_expiry_of_all_snapshots_before_a_compaction(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    topic, table = topics.create(2), TableClass(spark, f"{tmp_path}/table")
+    settings = TableSettings(topic, topics.options(), compact_every=1)
+    for _ in range(2):
+        for partition in range(2):
+            topics.append_numbers(topic, [1], partition)
+        assert catch_up(new_job(spark, tmp_path, settings)) == [(2, 0, 0)]
+        table._call("expire_snapshots", "older_than => TIMESTAMP '2999-01-01', retain_last => 1")
+        assert spark.table(f"{table.name}.snapshots").count() == count_files(tmp_path / "table") == 1
+    assert table.read().count() == 4

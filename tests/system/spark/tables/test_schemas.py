@@ -4,15 +4,17 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from pyspark.sql import SparkSession
 
+from pyspark_sealog.errors import TableError
 from pyspark_sealog.tables.settings import Format, TableSettings
 from tests.support.campaigns import campaign_seed
 from tests.support.schema_registry import record_schema, stub_registry
 from tests.system.spark.harness.topics import FIRST_TIMESTAMP_MS, Topics
-from tests.system.spark.tables.jobs import catch_up, new_job, stored_values
+from tests.system.spark.tables.jobs import Crash, TableClass, catch_up, new_job, stored_values
 from tests.system.spark.tables.readers import read_table
 from tests.unit.pyspark_sealog.tables.generated_avro import assert_same, history
 from tests.unit.pyspark_sealog.tables.schema_changes import CHANGES, encoded, format_of
@@ -72,6 +74,26 @@ def test_a_table_that_starts_empty_evolves(
     assert len(read_table(tmp_path / "table", "_kafka_offset")) == len(steps), (
         "other readers can still open it"
     )
+
+
+@pytest.mark.soak
+def test_a_column_outside_the_layout_is_replaced_only_if_it_is_empty(
+    spark: SparkSession, topics: Topics, url: str, tmp_path: Path
+) -> None:
+    topic, options = topics.create(), topics.options() | {"schema.registry.url": url}
+    settings = TableSettings(topic, options, value=Format("avro"))
+    first, second = (
+        encoded(url, topic, record_schema("Row", x=kind), {"x": 1}) for kind in ("int", "double")
+    )
+    topics.append(topic, [record(first, first)])
+    with patch.object(TableClass, "commit", side_effect=Crash), pytest.raises(Crash):
+        catch_up(new_job(spark, tmp_path, settings))
+    topics.append(topic, [record(first, second)])
+    assert catch_up(new_job(spark, tmp_path, settings)) == [(2, 0, 0)]
+    topics.append(topic, [record(first, second)])
+    with pytest.raises(TableError, match="column _kafka_key has values"):
+        catch_up(new_job(spark, tmp_path, replace(settings, key=Format("avro"))))
+    assert read_table(tmp_path / "table", "x, _kafka_key") == [(1.0, first)] * 2
 
 
 def test_a_delete_holds_across_batches_partitions_and_key_schemas(

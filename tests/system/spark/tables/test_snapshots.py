@@ -10,14 +10,15 @@ from pyspark.sql import DataFrame, SparkSession
 from examples.pipeline import transfers
 from examples.pipeline.tables import TRANSFER_SCHEMA
 from pyspark_sealog.client.cluster import Cluster
-from pyspark_sealog.errors import TableError
+from pyspark_sealog.errors import DataLossError, TableError
 from pyspark_sealog.tables.job import TableJob, read_common_snapshot
 from pyspark_sealog.tables.settings import Format, TableSettings
 from pyspark_sealog.tables.writer import TableWriter
 from tests.support.shared_cluster import SharedCluster
 from tests.system.spark.harness.topics import Topics, wait_until
-from tests.system.spark.tables.jobs import TableClass, catch_up, run_command
+from tests.system.spark.tables.jobs import TableClass, catch_up, new_job, run_command
 from tests.system.spark.tables.readers import TIMEOUT_S, begin, read_table, transact
+from wire.client.metadata import TopicPartition
 
 
 def balance(debits: DataFrame, credits: DataFrame) -> transfers.Balance:
@@ -27,6 +28,7 @@ def balance(debits: DataFrame, credits: DataFrame) -> transfers.Balance:
         )
 
 
+@pytest.mark.soak
 def test_no_version_is_torn_under_16_overlapping_writers_on_three_nodes(
     spark: SparkSession, tmp_path: Path
 ) -> None:
@@ -82,3 +84,19 @@ def test_a_long_transaction_neither_delays_nor_undoes_later_upserts(
     assert read_table(tmp_path / "table", "_kafka_key, value") == [(b"c", b"old"), (b"a", b"new")]
     common = read_common_snapshot(*(TableClass(spark, f"{tmp_path}/{name}") for name in ("table", "idle")))
     assert [one.rows.count() for one in common] == [2, 0]
+
+
+@pytest.mark.soak
+def test_a_table_starts_at_the_log_start_and_then_skips_no_deleted_record(
+    spark: SparkSession, topics: Topics, tmp_path: Path
+) -> None:
+    topic = topics.create()
+    job = new_job(spark, tmp_path, TableSettings(topic, topics.options()))
+    topics.append_numbers(topic, range(3))
+    topics.delete_records(TopicPartition(topic, 0), 1)
+    assert catch_up(job) == [(2, 0, 0)]
+    topics.add_partitions(topic, 2)
+    topics.append_numbers(topic, range(3), 1)
+    topics.delete_records(TopicPartition(topic, 1), 2)
+    with pytest.raises(DataLossError, match="offsets 0 to 1 were deleted"):
+        catch_up(job)

@@ -67,6 +67,16 @@ def test_fields_of_all_versions_are_matched_by_number(url: str, topic: str) -> N
     ]
 
 
+def test_a_field_may_change_to_any_type_with_the_same_encoding(url: str, topic: str) -> None:
+    old = register(url, f"{topic}-value", HEADER + "message Order { int32 state = 1; string tags = 2; }")
+    text = "enum State { NEW = 0; PAID = 1; } message Order { State state = 1; repeated string tags = 2; }"
+    register(url, f"{topic}-value", HEADER + text)
+    record = framed(old, FIRST_MESSAGE + b"\x08\x01\x12\x01x")
+    assert column(new_builder(url, topic, valueFormat="protobuf"), "value", record) == [
+        {"state": "PAID", "tags": ["x"]}
+    ]
+
+
 def test_a_helper_message_that_is_put_first_does_not_change_the_column(url: str, topic: str) -> None:
     order = "message Order { int32 id = 1; }"
     old = register(url, f"{topic}-value", HEADER + order)

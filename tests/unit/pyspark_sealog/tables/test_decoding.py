@@ -1,6 +1,7 @@
 """Every valid record becomes the row that was written, only invalid ones get an error, and keys compare by value."""
 
 import json
+import re
 from decimal import Decimal
 from random import Random
 from typing import Any
@@ -149,6 +150,7 @@ def test_a_registry_that_knows_no_record_stops_the_job(url: str) -> None:
 def test_json_is_one_object_and_loses_connects_envelope() -> None:
     valid = {
         b'{"schema": {"type": "struct"}, "payload": {"n": 1}}': '{"n": 1}',
+        b'{"schema": "v1", "payload": null}': '{"schema": "v1", "payload": null}',
         b'{"schema": null, "payload": null}': None,
         b'{"payload": 1, "n": NaN}': '{"payload": 1, "n": NaN}',
     }
@@ -187,6 +189,8 @@ _INT = {"type": "int32"}
         ({"type": "int64", "name": "io.debezium.time.MicroTime"}, 86_400_000_000, "24:00:00"),
         ({"type": "map", "keys": _INT, "values": {"type": "double"}}, [[1, 0.5]], [(1, 0.5)]),
         ({"type": "array", "items": {"type": "string"}}, "ab", None),
+        (_MONEY | {"parameters": {"connect.decimal.precision": "0"}}, 42, None),
+        (_MONEY | {"parameters": {"scale": "2000000000"}}, "/w==", None),
         (_INT, 1.5, None),
         (_INT, 2**40, None),
         ({"type": "other"}, 1, None),
@@ -221,6 +225,41 @@ def test_change_events_become_rows_and_deletes(format_: str, url: str, topic: st
     with pytest.raises(TableError, match="offset 0 of partition 0, the source table was truncated"):
         table.decode(events, keys)
     assert ModelTable(url, format_, mode="cdc", ignore_truncates=True).decode(events, keys).values == [row]
+
+
+def test_a_placeholder_in_an_array_is_not_stored(url: str, topic: str) -> None:
+    row = record_schema("Value", tags=["null", {"type": "array", "items": "string"}])
+    events = [
+        encoded(
+            url,
+            topic,
+            record_schema("Envelope", after=row, op="string"),
+            {"op": "u", "after": {"tags": tags}},
+        )
+        for tags in (["a", "b"], None, ["__debezium_unavailable_value"], [])
+    ]
+    assert list(map(bool, ModelTable(url, "avro", mode="cdc").decode(events).errors)) == [
+        False,
+        False,
+        True,
+        False,
+    ]
+
+
+def test_a_schema_in_connects_json_can_be_rejected_by_the_id_in_the_error() -> None:
+    stray = [connect_record({"type": "string"}, "x")]
+    with pytest.raises(TableError) as stop:
+        ModelTable(NO_REGISTRY, "connect-json", mode="cdc").decode(stray)
+    schema_id = int(re.findall(r"ids are (\d+)", str(stop.value))[0])
+    table = ModelTable(NO_REGISTRY, "connect-json", mode="cdc", rejected_schemas=(schema_id,))
+    assert table.decode(stray).errors == [f"value: schema id {schema_id} is rejected"]
+
+
+def test_protobuf_messages_with_the_same_short_name_are_different_types(url: str, topic: str) -> None:
+    text = 'syntax = "proto3"; message Event { int32 a = 1; } message Paid { message Event { int32 b = 1; } }'
+    table = ModelTable(url, "protobuf", mixed_types=True)
+    table.append([encoded(url, topic, text, indexes + b"\x08\1") for indexes in (b"\0", b"\4\2\0")])
+    assert table.rows() == [{"Event": {"a": 1}}, {"Paid_Event": {"b": 1}}]
 
 
 def test_cdc_mode_stops_at_a_schema_that_is_no_envelope(url: str, topic: str) -> None:
@@ -267,7 +306,7 @@ def test_json_keys_are_compared_by_value() -> None:
     same = [
         b'{"a":10,"b":"x"}',
         b'{"b": "\\u0078", "a": 10.0, "c": null}',
-        b'{"schema":1,"payload":{"a":1e1,"b":"x"}}',
+        b'{"schema":{},"payload":{"a":1e1,"b":"x"}}',
     ]
     others = [b'{"a":1,"b":"x"}', b'{"a":"10","b":"x"}', b'{"a":10}']
     ids = ModelTable(NO_REGISTRY, "binary", "json", mode="upsert").decode([b""] * 6, same + others).key_ids
