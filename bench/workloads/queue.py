@@ -14,7 +14,6 @@ TINY = {"records": 20_000, "rounds": 1, "idle_s": 0.1}
 QUICK = {"records": 500_000, "rounds": 3, "idle_s": 2.0}
 FULL = {"records": 2_000_000, "rounds": 5, "idle_s": 10.0}
 
-TOPIC = "jobs"
 RECORD_BYTES = 100
 CONSUMERS = (1, 8)
 
@@ -28,11 +27,13 @@ def run(setting: Setting, *, records: int, rounds: int, idle_s: float) -> Result
         "answers it when that is on disk. CPU is the broker's time per 1,000 records, in milliseconds.",
     )
     load, systems, groups = setting.client(), setting.without(KAFKA_TUNED).warm(), count()
+    # Kafka with and without flushes is one broker, so each system needs a topic of its own.
+    topics = {name: f"jobs-{number}" for number, name in enumerate(systems)}
 
     def drain(consumers: int, name: str) -> dict[str, Any]:
         group = f"queue-{next(groups)}"
         return load.ask(
-            "share", systems[name], topic=TOPIC, group=group, records=records, consumers=consumers
+            "share", systems[name], topic=topics[name], group=group, records=records, consumers=consumers
         )
 
     def idle_percent() -> float:
@@ -43,8 +44,8 @@ def run(setting: Setting, *, records: int, rounds: int, idle_s: float) -> Result
     before = idle_percent() if SEALOG in systems else 0.0
     for name, system in systems.items():
         setting.say(f"queue: {name}")
-        load.ask("topic", system, topic=TOPIC, partitions=1)
-        shape = f"--topic {TOPIC} --num-records {records} --record-size {RECORD_BYTES} --throughput -1"
+        load.ask("topic", system, topic=topics[name], partitions=1)
+        shape = f"--topic {topics[name]} --num-records {records} --record-size {RECORD_BYTES} --throughput -1"
         load.ask("produce", system, args=[*shape.split(), "--bootstrap-server", system.address])
         drain(CONSUMERS[-1], name)
     table = Table("", ["system", "consumers", "records/s", "range of rounds", "CPU"])
@@ -71,7 +72,7 @@ def run(setting: Setting, *, records: int, rounds: int, idle_s: float) -> Result
         result.notes.append(
             f"Idle, sealog uses {idle_percent():.1f} % of a core with these queues, and {before:.1f} % before."
         )
-    for system in systems.values():
-        load.ask("delete", system, topic=TOPIC)
+    for name, system in systems.items():
+        load.ask("delete", system, topic=topics[name])
     result.tables.append(table)
     return result
