@@ -89,10 +89,19 @@ def compare(
         # No target refers to it, and it needs a JVM and a warm-up of its own.
         systems = tuple(name for name in systems if name != KAFKA_TUNED)
     size = "TINY" if tiny else "FULL" if not quick else "WARM" if warm else "QUICK"
+    # Reports are published, so the command leaves out the paths of this machine.
+    options = {
+        "quick": quick,
+        "warm": warm,
+        "tiny": tiny,
+        f"only {only}": only,
+        "without-kafka": without_kafka,
+    }
+    command = "./run bench" + "".join(f" --{name}" for name, is_given in options.items() if is_given)
     out.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="sealog-bench-", dir=data) as place:
         where = machine.describe(Path(place)) | {f"durability of {name}": SYSTEMS[name] for name in systems}
-        report = Report(where, " ".join(["./run bench", *sys.argv[1:]]))
+        report = Report(where, command)
         runner.run(report, Setting(Path(place), systems, click.echo), names, size, out / REPORT.name)
     render.write_pictures(report, out)
     (out / "report.md").write_text(f"# {render.TITLE}\n\n{render.markdown_report(report)}", encoding="utf-8")
