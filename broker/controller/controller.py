@@ -36,7 +36,6 @@ from broker.snapshots.taker import SnapshotTaker
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond, RpcEndpoint
 from raftish.tasks import sleep
-from storage.io.clock import Periodic
 from txn import keys
 from txn.core.id_blocks import reserve_block
 from txn.ledger import Charges, Resource
@@ -46,7 +45,6 @@ from wire.errors import ErrorCode, KafkaError
 
 log = logging.getLogger("sealog")
 
-SHARD_RANGES_MS: Final = 1_000
 EPOCHS_DELAY_MS: Final = 200
 """Elections within this time share one metadata write."""
 MAX_CHANGES: Final = 200
@@ -114,9 +112,8 @@ class Controller:
         if not topics.shard_groups:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
         if view.has_peers:
-            scheduler.spawn(self.placement.run())
+            scheduler.spawn(self.placement.run(shard_ranges))
             scheduler.spawn(self._record_leader_epochs())
-            Periodic(scheduler, SHARD_RANGES_MS, shard_ranges.reconcile)
 
     def reconcile(self) -> None:
         """Act on a change of the metadata, of a leader's report or of a node's liveness."""

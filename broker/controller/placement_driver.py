@@ -13,6 +13,7 @@ from typing import Final
 
 from broker.controller.nodes import NodeController
 from broker.controller.reconciler import Reconciler
+from broker.controller.shard_ranges import ShardRanges
 from broker.metadata import desired
 from broker.metadata.cluster_view import METADATA
 from broker.metadata.next_step import Step
@@ -74,7 +75,7 @@ class PlacementDriver:
         self._settled: object = None
         """The inputs of the last pass, if they need no move now or after any cooldown."""
 
-    async def run(self) -> None:
+    async def run(self, shard_ranges: ShardRanges) -> None:
         cost_ms = 0
         while True:
             await sleep(
@@ -83,9 +84,11 @@ class PlacementDriver:
             await completion(partial(self._view.summaries.when_refreshed, self._scheduler))
             began_ms = self._scheduler.monotonic_ms()
             try:
+                # First, or a shard range would move a replica to a new node instead of gaining one there.
+                shard_ranges.reconcile()
                 self._pass()
             except MetaStoreError as error:
-                log.info("cannot move replicas now: %s", error)
+                log.info("cannot change the layout now: %s", error)
             cost_ms = self._scheduler.monotonic_ms() - began_ms
 
     def _pass(self) -> None:

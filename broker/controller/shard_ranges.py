@@ -6,7 +6,6 @@ Shard ranges are never merged: a cluster that has shrunk leads several of them o
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from typing import Final
 from uuid import UUID
@@ -21,9 +20,7 @@ from broker.replicas.topics import RangeTopics
 from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler
 from txn import keys
-from txn.store import ABSENT, MetaStore, MetaStoreError, Put
-
-log = logging.getLogger("sealog")
+from txn.store import ABSENT, MetaStore, Put
 
 SETTLE_MS: Final = 10_000
 """Ranges are split only when no node has joined for this long, because nodes are often added one after the other."""
@@ -64,7 +61,7 @@ class ShardRanges:
         )
 
     def reconcile(self) -> None:
-        """Take the next step for each shard range. Call this periodically."""
+        """Take the next step for each shard range. Raises MetaStoreError."""
         records = self._registry.all().values()
         members = sum(one.node_state in (NodeState.UP, NodeState.DRAINING) for one in records)
         up = [one for one in records if one.node_state is NodeState.UP and not one.dead]
@@ -77,11 +74,8 @@ class ShardRanges:
             and all(abs(self._scheduler.now_ms() - one.since_ms) >= SETTLE_MS for one in up)
         )
         factor = shards.shard_replicas(members, self._topics.config.default_replication_factor)
-        try:
-            for group in dict.fromkeys(self._topics.shard_groups):
-                self._adapt(group, factor, len(up) if is_settled else 1)
-        except MetaStoreError as error:
-            log.info("cannot change the ranges of the coordinator shards now: %s", error)
+        for group in dict.fromkeys(self._topics.shard_groups):
+            self._adapt(group, factor, len(up) if is_settled else 1)
 
     def _adapt(self, group: int, factor: int, nodes: int) -> None:
         record = self._topics.ranges.get(group)

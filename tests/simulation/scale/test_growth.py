@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 
 from tests.simulation.cluster.harness.sim_ranges import (
@@ -12,6 +14,7 @@ from tests.simulation.cluster.harness.sim_ranges import (
     shard_ranges,
     write_more,
 )
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.simulation.cluster.harness.sim_transactors import PARTITIONS, Transactor, judge
 from tests.support.campaigns import campaign_size
@@ -105,3 +108,24 @@ def test_a_replication_factor_is_refused_above_the_node_count_and_during_a_split
     cluster.run_until(lambda: cluster.controller().topics.changing)
     controller.layouts.set_replication_factor(topic, 2, errors.append)
     assert [error.code for error in errors] == [ErrorCode.reassignment_in_progress]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_no_shard_range_loses_a_replica_while_the_cluster_grows_to_three_nodes(seed):
+    cluster = SimRanges(seed)
+    cluster.create_topic("t", 3)
+    cluster.whole()
+    go_on_alone(cluster, 0)
+    operator = Operator(cluster)
+
+    def are_all_on(nodes):
+        ranges = shard_ranges(cluster)
+        assert not any({0, 3, 4}.intersection(one.left) for one in ranges), ranges
+        return all(set(one.replicas) == nodes and not one.target for one in ranges)
+
+    cluster.run_until(lambda: all(one.factor == 1 for one in shard_ranges(cluster)))
+    for nodes in ({0, 3}, {0, 3, 4}):
+        operator.wants("add", max(nodes))
+        cluster.come(max(nodes), [0])
+        operator.finish()
+        cluster.run_until(partial(are_all_on, nodes))

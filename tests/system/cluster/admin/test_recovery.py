@@ -16,7 +16,7 @@ from confluent_kafka.admin import AdminClient
 from broker.app.fenced_nodes import RECOVERED
 from broker.cli.main import main
 from broker.metadata.data_directory import REMOVED
-from tests.system.cluster.admin.test_membership_changes import held, is_created
+from tests.system.cluster.admin.test_membership_changes import is_created
 from tests.system.cluster.admin.test_operating import command, status, until
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.harness.watermarks import watermarks
@@ -104,6 +104,16 @@ def judge(brokers, kept):
         assert time.monotonic() < deadline, (halves, missing)
 
 
+def is_fully_replicated(brokers, asked, nodes):
+    """Return whether `nodes` are the voters of every Raft group, and no change is unfinished."""
+    seen = status(brokers, asked)
+    return (
+        seen is not None
+        and all(set(one.replicas) == nodes and not one.learners for one in seen.ranges)
+        and "changing" not in command(brokers, asked, "status").output
+    )
+
+
 def sealog(*words):
     return CliRunner().invoke(main, [str(word) for word in words])
 
@@ -177,8 +187,9 @@ def through_recovery(folder):
                 brokers, left, "add", str(node), "--peer", brokers.places[node], "--timeout", "60"
             )
             assert added.exit_code == 0, f"{added.output}\n{brokers.logs()}"
+        # The coordinator shards must be replicated too. Without them, the last transaction could stay in doubt.
         until(
-            lambda: [held(brokers, left, one) for one in (left, 3, 4)] == [3, 3, 3],
+            lambda: is_fully_replicated(brokers, left, {left, 3, 4}),
             f"the new nodes have not caught up\n{brokers.logs()}",
         )
         after.wait_for_progress(brokers)
