@@ -11,15 +11,10 @@ from broker.config.topic_names import SHARDS_TOPIC
 from tests.system.clients.adapters.adapter_confluent import Confluent
 from tests.system.clients.adapters.adapter_java import Java
 from tests.system.cluster.admin.test_members import come_in
-from tests.system.cluster.admin.test_operating import address, status, until
+from tests.system.cluster.admin.test_operating import address, is_fully_replicated, status, until
 from tests.system.cluster.admin.test_rolling_restart import PARTITIONS, Transactions, read
 from tests.system.cluster.harness.brokers import TIMEOUT_S, Brokers
 from tests.system.crash.isolated import isolated
-
-
-def is_fully_replicated(brokers):
-    found = status(brokers, 0)
-    return found is not None and all(len(one.replicas) == 3 and not one.out_of_sync for one in found.ranges)
 
 
 def coordinators(brokers):
@@ -60,7 +55,7 @@ def grow(folder):
         command = ["topic", "alter", "t", "--replicas", "3", "--bootstrap-server", address(brokers, 0)]
         altered = CliRunner().invoke(main, command)
         assert altered.exit_code == 0, altered.output
-        until(lambda: is_fully_replicated(brokers), "the topic does not get three replicas")
+        until(lambda: is_fully_replicated(brokers, 0, {0, 1, 2}), "the topic does not get three replicas")
         until(lambda: coordinators(brokers) == {0, 1, 2}, "some node does not coordinate")
         commit_more()
         for load in loads:

@@ -53,6 +53,18 @@ def status(brokers, node):
         return None
 
 
+def is_fully_replicated(brokers, asked, nodes):
+    """Return whether `nodes` are the in-sync voters of every Raft group, and no change is unfinished."""
+    seen = status(brokers, asked)
+    return (
+        seen is not None
+        and all(
+            set(one.replicas) == nodes and not one.learners and not one.out_of_sync for one in seen.ranges
+        )
+        and "changing" not in command(brokers, asked, "status").output
+    )
+
+
 def make_topic(brokers, name):
     admin = AdminClient({"bootstrap.servers": brokers.bootstrap})
     admin.create_topics([NewTopic(name, 1, 3)])[name].result(TIMEOUT_S)

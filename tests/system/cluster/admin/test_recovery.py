@@ -17,7 +17,7 @@ from broker.app.fenced_nodes import RECOVERED
 from broker.cli.main import main
 from broker.metadata.data_directory import REMOVED
 from tests.system.cluster.admin.test_membership_changes import is_created
-from tests.system.cluster.admin.test_operating import command, status, until
+from tests.system.cluster.admin.test_operating import command, is_fully_replicated, status, until
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.harness.watermarks import watermarks
 from tests.system.cluster.test_replication import PARTITIONS, WAIT_LIMIT_S, leaders
@@ -102,16 +102,6 @@ def judge(brokers, kept):
         if not halves and not missing:
             return
         assert time.monotonic() < deadline, (halves, missing)
-
-
-def is_fully_replicated(brokers, asked, nodes):
-    """Return whether `nodes` are the voters of every Raft group, and no change is unfinished."""
-    seen = status(brokers, asked)
-    return (
-        seen is not None
-        and all(set(one.replicas) == nodes and not one.learners for one in seen.ranges)
-        and "changing" not in command(brokers, asked, "status").output
-    )
 
 
 def sealog(*words):
