@@ -67,6 +67,7 @@ class Coordinators:
             cluster=node.view,
             cluster_id=node.cluster_id,
             topic_access=node.access.authorizer,
+            may_read=node.access.authorizer.may_read,
             ledger=node.access.ledger,
             new_uuid=env.new_uuid,
             rpc=node.rpc,
@@ -88,6 +89,7 @@ class Coordinators:
             self.shards.number_of,
             env.offload,
         )
+        node.topics.on_truncated = self.shards.apply_truncations
         self.dispatcher = serve_queues(self.services, self.shards, logs, node.tasks)
 
     def _lacks_deletion(self) -> bool:

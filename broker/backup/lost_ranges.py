@@ -16,6 +16,7 @@ from broker.backup.service import Backups, Report
 from broker.backup.sources import Source, missing_offsets
 from broker.metadata.backups import RESTORING_FIELD, SOURCE_FIELD, history_of
 from broker.metadata.records import RangeRecord, stored_range
+from broker.metadata.truncations import with_truncation
 from broker.peers.transfer import ReplicaStatesRequest, ReplicaStatesResponse
 from broker.replicas.topics import ReplicatedTopic
 from broker.snapshots.calls import ControllerTerm
@@ -109,6 +110,8 @@ class LostRanges:
                 yield from self._replacer.replacement_ops(group, one, base_terms[group], starts)
             yield Put(keys.log_starts(topic.name), self._log_starts() | starts)
             kept = {name: value for name, value in record.value.items() if name != SOURCE_FIELD}
+            ends = {index: end for index, (_, end) in local.items()}
+            kept = with_truncation(kept, max(base_terms.values()), ends)
             yield Put(keys.topic(topic.name), kept | {RESTORING_FIELD: indexes})
             if current is not None:
                 yield remote_records.after_rebuild(current).put()

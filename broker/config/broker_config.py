@@ -285,6 +285,8 @@ class BrokerConfig(msgspec.Struct, forbid_unknown_fields=True, frozen=True, kw_o
     """How often a share group delivers a record before it gives up on it."""
     group_share_partition_max_record_locks: Annotated[int, Meta(ge=100, le=10_000)] = 2_000
     """How many records of one partition a share group may have delivered and not finished."""
+    errors_deadletterqueue_auto_create_topics_enable: bool = False
+    """Whether a share group's dead-letter topic is created for its first letter if it does not exist."""
     errors_deadletterqueue_topic_name_prefix: str = "dlq."
     """The name of a share group's dead-letter topic must begin with this."""
     offsets_retention_minutes: Positive = 10_080

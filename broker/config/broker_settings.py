@@ -80,6 +80,8 @@ _DYNAMIC = {
     "dead_node_timeout_ms": "How long a node may be down before its replicas are rebuilt elsewhere, in ms; 0 means "
     "never.",
     "delete_retention_ms": "How long compaction keeps tombstones, in ms; topics may set their own.",
+    "errors_deadletterqueue_auto_create_topics_enable": "Whether a missing dead-letter topic is created.",
+    "errors_deadletterqueue_topic_name_prefix": "The name of a dead-letter topic must begin with this.",
     "group_initial_rebalance_delay_ms": "How long an empty group delays its first rebalance for more members, in ms.",
     "group_max_session_timeout_ms": "The longest session timeout that a member of a group may ask for, in ms.",
     "group_min_session_timeout_ms": "The shortest session timeout that a member of a group may ask for, in ms.",

@@ -6,7 +6,7 @@ A classic member brings its own timeouts. Kafka's settings for streams groups ar
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
@@ -27,6 +27,10 @@ RENEW_ENABLE: Final = "share.renew.acknowledge.enable"
 EXACTLY_ONCE: Final = "share.exactly.once.enable"
 DEAD_LETTER_TOPIC: Final = "errors.deadletterqueue.topic.name"
 COPY_RECORDS: Final = "errors.deadletterqueue.copy.record.enable"
+DEAD_LETTER_AUTHOR: Final = "dead-letter-author"
+"""Stored with a group's settings, as "HOST OWNER": the client that last set one of the two above. Not a setting."""
+DEAD_LETTER_ID_SUFFIX: Final = "#sealog-dead-letters"
+"""Follows the group id in the transactional id that writes a group's dead letters. Clients may not use it."""
 
 _GROUP_TYPES: Final = ("consumer", "share")
 _LIST_OFFSETS_TIMESTAMPS: Final = {"latest": -1, "earliest": -2}
@@ -157,6 +161,23 @@ def validate(values: Mapping[str, str | None], config: BrokerConfig) -> dict[str
             f"{DEAD_LETTER_TOPIC} must begin with {prefix!r} ({DEAD_LETTER_TOPIC}.prefix)",
         )
     return checked
+
+
+def with_author(
+    values: dict[str, str], stored: Mapping[str, str], named: Collection[str], owner: str, host: str
+) -> dict[str, str]:
+    """Add `DEAD_LETTER_AUTHOR` to a group's new settings, after a request of `owner` with the settings `named`."""
+    if DEAD_LETTER_TOPIC not in values and COPY_RECORDS not in values:
+        return values
+    if DEAD_LETTER_TOPIC not in named and COPY_RECORDS not in named:
+        owner, host = author_of(stored)
+    return values | {DEAD_LETTER_AUTHOR: f"{host} {owner}"}
+
+
+def author_of(stored: Mapping[str, str]) -> tuple[str, str]:
+    """Return the `Caller.owner` and the address of the client on whose behalf a group's dead letters are written."""
+    host, _, owner = stored.get(DEAD_LETTER_AUTHOR, "").partition(" ")
+    return owner, host
 
 
 def _normalize(name: str, text: str | None) -> str:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from broker.config.topic_settings import DEAD_LETTERS_ENABLE
 from broker.controller.controller import Controller
+from broker.peers.queues import CreateDeadLetterTopicRequest
 from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
 from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
+from broker.peers.transactions import Ack, Refused
 from broker.replicas.loads import Loads
 from broker.replicas.retention import log_starts
 from broker.replicas.view import Members
@@ -12,6 +15,7 @@ from broker.tiering import records as remote_records
 from raftish.net.envelope import PeerMessage
 from raftish.net.rpc import Respond, RpcEndpoint
 from txn.store import MetaStore
+from wire.errors import ErrorCode, KafkaError
 
 
 class ControllerLink:
@@ -26,6 +30,7 @@ class ControllerLink:
         self._rpc = rpc
         self._members = members
         rpc.serve(ProducerIdsRequest, self._reserve_ids)
+        rpc.serve(CreateDeadLetterTopicRequest, self._create_dead_letter_topic)
         rpc.on(AdvanceLogStarts, self._advance_log_starts)
         rpc.on(CommitManifest, self._commit_manifest)
         rpc.on(ReplicaDropped, self._replica_dropped)
@@ -49,6 +54,21 @@ class ControllerLink:
     def _reserve_ids(self, peer: int, request: ProducerIdsRequest, respond: Respond[ProducerIdBlock]) -> None:
         if self.local is not None:
             self.local.reserve_producer_ids(respond)
+        else:
+            respond(None)
+
+    def _create_dead_letter_topic(
+        self, peer: int, request: CreateDeadLetterTopicRequest, respond: Respond[Ack | Refused]
+    ) -> None:
+        def created(result: object) -> None:
+            if isinstance(result, KafkaError) and result.code is not ErrorCode.topic_already_exists:
+                respond(Refused(result.code, f"cannot create {request.name!r}: {result.message}"))
+            else:
+                respond(Ack())
+
+        if self.local is not None and self.local.is_active_leader:
+            partitions, settings = self.local.config.num_partitions, {DEAD_LETTERS_ENABLE.name: "true"}
+            self.local.topics.create(request.name, partitions, settings, created, owner=request.owner)
         else:
             respond(None)
 

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Final
 
 from broker.config import topic_settings
+from broker.config.group_settings import DEAD_LETTER_ID_SUFFIX, DEAD_LETTER_TOPIC, author_of
 from broker.coordinator.offset_participant import OffsetParticipant
 from broker.coordinator.services import NodeServices
 from broker.coordinator.sink_offsets import result_future
@@ -31,7 +32,6 @@ from wire.records.encoding import Record, build_batch
 
 log = logging.getLogger("sealog")
 
-ID_SUFFIX: Final = "#sealog-dead-letters"
 TIMEOUT_MS: Final = 30_000
 LETTERS_PER_TRANSACTION: Final = 200
 MAX_BATCH_BYTES: Final = 4 << 20
@@ -46,6 +46,13 @@ _CAUSES: Final = {
 """Kafka's texts."""
 
 Archiving = list[tuple[int, Status]]
+
+
+def reserved_id() -> KafkaError:
+    """Return the error for a client that would fence the broker's producer, or commit half of its transaction."""
+    return KafkaError(
+        ErrorCode.invalid_request, f"transactional ids that end with {DEAD_LETTER_ID_SUFFIX} are reserved"
+    )
 
 
 class DeadLetters:
@@ -102,8 +109,13 @@ class DeadLetters:
     async def _write_some(self, queue: Queue, owner: str) -> None:
         """Commit the dead letters of the queue's first archiving records. Raises KafkaError."""
         services, coordinator, group_id = self._services, self._coordinator, queue.group_id
-        settings, name = services.settings.share(group_id), group_id + ID_SUFFIX
-        topic = self._topic(settings.dead_letter_topic) if settings.dead_letter_topic else None
+        settings, name = services.settings.share(group_id), group_id + DEAD_LETTER_ID_SUFFIX
+        topic = None
+        if settings.dead_letter_topic:
+            author, host = author_of(services.settings.groups[group_id])
+            if settings.copies_records:
+                self._check_may_copy(queue, author, host)
+            topic = await self._topic(settings.dead_letter_topic, author)
         # This also ends the transaction of a failed attempt or of an earlier leader (T7).
         timeout_ms = min(TIMEOUT_MS, coordinator.ids.max_timeout_ms)
         identity: Identity = await result_future(
@@ -137,8 +149,26 @@ class DeadLetters:
             return []
         return list(islice((one for one in queue.records.archiving() if one[1].transaction is None), limit))
 
-    def _topic(self, name: str) -> ReplicatedTopic:
+    def _check_may_copy(self, queue: Queue, author: str, host: str) -> None:
+        """Without this check, AlterConfigs on a group would give access to the records of all its topics."""
+        source = self._services.topics.get_by_id(queue.partition[0])
+        if source is None:
+            raise KafkaError(ErrorCode.unknown_topic_id, "a topic of the queue was deleted")
+        if not self._services.may_read(author, host, source.name):
+            raise KafkaError(
+                ErrorCode.topic_authorization_failed,
+                f"{author or 'an anonymous client'} has configured the dead letters, and may not read "
+                f"{source.name!r}; grant Read, or set {DEAD_LETTER_TOPIC} again as a user who has it",
+            )
+
+    async def _topic(self, name: str, author: str) -> ReplicatedTopic:
         config, enable = self._services.settings.current, topic_settings.DEAD_LETTERS_ENABLE
+        if (
+            config.errors_deadletterqueue_auto_create_topics_enable
+            and self._services.topics.get(name) is None
+        ):
+            await self._services.queue_logs.create_dead_letter_topic(name, author)
+            await self._services.metadata_barrier.catch_up()
         topic = self._services.topics.get(name)
         if topic is None:
             reason = f"does not exist; create it with {enable.name}=true"

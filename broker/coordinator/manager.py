@@ -144,6 +144,11 @@ class ShardManager:
             if shard.queues.groups:
                 shard.scheduler.call_soon(shard.queues.forget_deleted_topics)
 
+    def apply_truncations(self) -> None:
+        """Make all share groups forget the records that a topic has lost."""
+        for shard in self:
+            shard.queues.apply_truncations()
+
     # Events from the replicas. They ignore ranges that hold no shards.
 
     def leader_changed(self, group: int) -> None:

@@ -31,6 +31,8 @@ class NodeServices:
     lacks_deletion: Callable[[], bool]
     """Returns whether a peer has reported the deletion of a topic that this node has yet to apply."""
     topic_access: TopicAccess
+    may_read: Callable[[str, str, str], bool]
+    """See `Authorizer.may_read`."""
     ledger: Ledger
     new_uuid: Callable[[], UUID]
     rpc: RpcEndpoint

@@ -23,7 +23,8 @@ from broker.groups.group_store import GroupStore
 from broker.groups.offset_expiry import OffsetExpiry
 from broker.groups.offsets import GroupOffsets, OffsetBudget
 from broker.groups.pending_offsets import PendingOffsets
-from broker.peers.queues import RecordsAvailable
+from broker.metadata.truncations import Truncation
+from broker.peers.queues import PartitionId, RecordsAvailable
 from broker.peers.transactions import AbortRequest, Ack, Refused
 from broker.queues.shard_queues import Queue, ShardQueues
 from broker.replicas.raft.term_tasks import TermTasks
@@ -148,6 +149,9 @@ class CoordinatorShard:
     def topic_name(self, topic_id: UUID) -> str | None:
         topic = self.topics.get_by_id(topic_id)
         return None if topic is None else topic.name
+
+    def truncations(self, partition: PartitionId) -> list[Truncation]:
+        return self.topics.truncations_of(*partition)
 
     def notify_leader(self, node: int, message: RecordsAvailable) -> None:
         self._services.rpc.send(node, message)

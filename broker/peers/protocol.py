@@ -56,5 +56,6 @@ CODEC: Final = MessageCodec(
         queues.LogSpansRequest,
         queues.CopyRecordsRequest,
         queues.WriteDeadLettersRequest,
+        queues.CreateDeadLetterTopicRequest,
     ]
 )

@@ -46,6 +46,8 @@ class Offer(NamedTuple):
     """In order. The other offsets of `read` have no record that the group may see."""
     initial_offset: int | None
     """Where the group starts if it is new to the partition."""
+    truncations: int = 0
+    """How many `Truncation`s of the partition the leader knows."""
 
 
 class Grant(NamedTuple):
@@ -154,3 +156,10 @@ class WriteDeadLettersRequest(Request[Ack | Refused], frozen=True, tag=180):
     partition: PartitionId
     transactional_id: str
     batch: bytes
+
+
+class CreateDeadLetterTopicRequest(Request[Ack | Refused], frozen=True, tag=181):
+    """A share group's shard to the controller: create this topic unless it exists, and charge `owner` for it."""
+
+    name: str
+    owner: str

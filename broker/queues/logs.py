@@ -10,6 +10,7 @@ from typing import Any, Final, TypeVar
 from broker.metadata.cluster_view import NO_NODE
 from broker.peers.queues import (
     CopyRecordsRequest,
+    CreateDeadLetterTopicRequest,
     LogSpans,
     LogSpansRequest,
     PartitionId,
@@ -25,7 +26,7 @@ from broker.replicas.view import RangesView
 from broker.tiering.reads import RemoteReads
 from raftish.net.envelope import Request
 from raftish.net.rpc import Retry, RpcEndpoint, RpcFailed
-from raftish.tasks import Future, completion, gather, sleep
+from raftish.tasks import Future, Signal, TimedOut, completion, gather, timeout
 from storage.io.clock import Scheduler
 from storage.io.disk import MAX_LOADS, ColdRead
 from txn.participant.partition import Partition, Slice
@@ -41,7 +42,8 @@ Offload = Callable[[Callable[[], Any], Callable[[Callable[[], Any]], None]], Non
 COPY_READ_BYTES: Final = 256 << 10
 FIELD_BYTES: Final = 10
 """At least what the lengths of a header, or of a key and a value, take in a batch."""
-REMOTE_POLL_MS: Final = 200
+COPY_WAIT_MS: Final = 3_000
+"""How long a copy waits for the disk or for tiered storage. It ends before the caller's `_RETRY` does."""
 _RETRY: Final = Retry(first_ms=200, max_ms=1_600, max_attempts=5)
 _SPANS_RETRY: Final = Retry(first_ms=200, max_ms=400, max_attempts=3)
 
@@ -56,7 +58,7 @@ def batches_of(found: Slice) -> Iterator[tuple[BatchHeader, memoryview]]:
 
 
 class LogClient:
-    """Sends requests to the leaders of partitions."""
+    """Sends requests to the leaders of partitions, and to the controller."""
 
     def __init__(self, rpc: RpcEndpoint, topics: RangeTopics, view: RangesView) -> None:
         self._rpc = rpc
@@ -81,10 +83,18 @@ class LogClient:
 
     async def call(self, partition: PartitionId, request: Request[Any]) -> Any:
         """Return the leader's response. Raises KafkaError if it refuses or does not answer."""
+        return await self._call(partial(self._leader, partition), "a partition's leader", request)
+
+    async def create_dead_letter_topic(self, name: str, owner: str) -> None:
+        """Have the controller create a topic unless it exists. Raises KafkaError."""
+        request = CreateDeadLetterTopicRequest(name, owner)
+        await self._call(self._view.members.controller_id, "the controller", request)
+
+    async def _call(self, node: Callable[[], int | None], role: str, request: Request[Any]) -> Any:
         try:
-            response = await self._rpc.call(partial(self._leader, partition), request, _RETRY)
+            response = await self._rpc.call(node, request, _RETRY)
         except RpcFailed:
-            raise KafkaError(ErrorCode.leader_not_available, "a partition's leader does not answer") from None
+            raise KafkaError(ErrorCode.leader_not_available, f"{role} does not answer") from None
         if isinstance(response, Refused):
             raise KafkaError(response.code, response.message)
         return response
@@ -147,23 +157,38 @@ class LogServer:
 
     async def copy(self, request: CopyRecordsRequest) -> RecordCopies:
         first = min(request.offsets, default=0)
-        for loads in range(MAX_LOADS + 1):
-            partition = self._led(request.partition)
-            if first < partition.earliest_offset:
-                return RecordCopies([None for one in request.offsets if one < partition.earliest_offset])
-            if first >= partition.high_watermark:
-                break  # This leader is deposed.
+        try:
+            found = await timeout(self._scheduler, COPY_WAIT_MS, self._load(request.partition, first))
+        except TimedOut:
+            message = f"offset {first} of {self._led(request.partition)} cannot be read yet"
+            raise KafkaError(ErrorCode.offset_not_available, message) from None
+        if found is None:
+            earliest = self._led(request.partition).earliest_offset
+            return RecordCopies([None for one in request.offsets if one < earliest])
+        return RecordCopies(await self._in_worker(partial(_copies, found, request)))
+
+    async def _load(self, wanted: PartitionId, offset: int) -> Slice | None:
+        """Wait for the batches from `offset` on. Returns None if that record has been deleted."""
+        loads, woken = 0, Signal()
+        while offset >= (partition := self._led(wanted)).earliest_offset:
+            if offset >= partition.high_watermark:
+                raise KafkaError(ErrorCode.not_leader_or_follower, f"{partition} has a new leader")
             try:
                 found = self.read(
-                    partition, first, COPY_READ_BYTES, read_committed=False, cached_only=loads < MAX_LOADS
+                    partition, offset, COPY_READ_BYTES, read_committed=False, cached_only=loads < MAX_LOADS
                 )
             except ColdRead as cold:
+                loads += 1
                 await completion(cold.load)
                 continue
             if found is not None:
-                return RecordCopies(await self._in_worker(partial(_copies, found, request)))
-            await sleep(self._scheduler, REMOTE_POLL_MS)
-        raise KafkaError(ErrorCode.offset_not_available, f"offset {first} of {partition} cannot be read yet")
+                return found
+            partition.add_waiter(woken.notify)
+            try:
+                await woken.wait()
+            finally:
+                partition.remove_waiter(woken.notify)
+        return None
 
     async def write(self, request: WriteDeadLettersRequest) -> Ack:
         """Do what Produce does under transactions v2. A repeated request appends nothing, by its sequence number."""

@@ -15,6 +15,7 @@ from uuid import UUID
 
 from broker.config.group_settings import ShareSettings
 from broker.groups.pending_offsets import Offsets
+from broker.metadata.truncations import Truncation
 from broker.peers.queues import (
     AcknowledgeRequest,
     AcquireRequest,
@@ -59,6 +60,8 @@ class QueueHost(Protocol):
         """Return who is charged for a share group, or None if there is no such group."""
 
     def topic_name(self, topic_id: UUID) -> str | None: ...
+
+    def truncations(self, partition: PartitionId) -> list[Truncation]: ...
 
     def notify_leader(self, node: int, message: RecordsAvailable) -> None: ...
 
@@ -120,6 +123,7 @@ class ShardQueues:
     def start(self) -> None:
         """Charge for the loaded state and resume its dead letters. Call this when the shard begins to serve."""
         self.forget_deleted_topics()
+        self.apply_truncations()
         for group in self.groups.values():
             for queue in group.partitions.values():
                 self._changed(queue)
@@ -156,7 +160,11 @@ class ShardQueues:
 
     def _queue_for(self, request: AcquireRequest, offer: Offer, settings: ShareSettings) -> Queue | Grant:
         """Return the queue of an offer, which is created if necessary, or else the answer."""
-        if request.read_committed != settings.read_committed or not self._host.topic_name(offer.partition[0]):
+        if (
+            request.read_committed != settings.read_committed
+            or not self._host.topic_name(offer.partition[0])
+            or offer.truncations != len(self._host.truncations(offer.partition))
+        ):
             return Grant([], None)  # One of the two nodes has yet to apply a change of the metadata.
         queue = self.of(request.group_id).get(offer.partition)
         if queue is not None:
@@ -341,6 +349,7 @@ class ShardQueues:
         if queue is None:
             self._charges.ledger.check(Resource.OFFSET_BYTES, self._owner(group_id), QUEUE_BYTES)
             queue = self._add(group_id, partition, records)
+        records.truncations = self._host.truncations(partition)
         queue.records = records
         queue.created_lsn = queue.finished_lsn = self.save(queue)
         return queue
@@ -363,10 +372,21 @@ class ShardQueues:
                 if self._host.topic_name(topic_id) is None:
                     self.delete(queue)
 
+    def apply_truncations(self) -> None:
+        """Forget lost records, so that the new ones at their offsets are delivered."""
+        for group in self.groups.values():
+            for queue in group.partitions.values():
+                truncations = self._host.truncations(queue.partition)
+                if truncations and truncations != queue.records.truncations:
+                    queue.records.truncate(truncations)
+                    queue.log, queue.leader = (0, 0), None
+                    self.save(queue)
+
     def save(self, queue: Queue) -> int:
         """Store a changed queue without a flush, and return the lsn."""
         records = queue.records
-        value = [records.stored(), [records.redeliveries, records.discarded, records.dead_letters]]
+        counters = [records.redeliveries, records.discarded, records.dead_letters]
+        value = [records.stored(), counters, [list(one) for one in records.truncations]]
         self._apply(Put(keys.share_partition(queue.group_id, *queue.partition), value))
         self._changed(queue)
         return self._store.lsn

@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final, NamedTuple
 
 from broker.config.group_settings import ShareSettings
+from broker.metadata.truncations import Truncation
 from broker.peers.queues import Acknowledgement, AcknowledgeType, Acquired, Span
 from txn.keys import TxnKey
 
@@ -71,9 +72,16 @@ class SharePartition:
         redeliveries: How often a record was acquired that had been delivered before.
         discarded: The records that were rejected or reached the delivery limit without a dead-letter topic.
         dead_letters: Those whose dead letters are committed.
+        truncations: The truncations of the partition that this state already reflects.
     """
 
-    def __init__(self, stored: StoredRuns, counters: Sequence[int] = (0, 0, 0)) -> None:
+    def __init__(
+        self,
+        stored: StoredRuns,
+        counters: Sequence[int] = (0, 0, 0),
+        truncations: Iterable[Sequence[int]] = (),
+    ) -> None:
+        self.truncations: list[Truncation] = [(term, end) for term, end in truncations]
         self.redeliveries, self.discarded, self.dead_letters = counters
         self._firsts = [-1]
         self._statuses = [DONE]
@@ -245,6 +253,17 @@ class SharePartition:
         for first, end, status in self.runs(span):
             if status.lock:
                 self._set(first, end, status._replace(lock=None))
+
+    def truncate(self, truncations: list[Truncation]) -> None:
+        """Forget the records that new truncations have removed, even pending ones. Other records get their offsets."""
+        for term, end in truncations:
+            if (term, end) not in self.truncations:
+                kept = bisect_left(self._firsts, end)
+                del self._firsts[kept:], self._statuses[kept:]
+                if self._statuses[-1] != FRESH:
+                    self._firsts.append(end)
+                    self._statuses.append(FRESH)
+        self.truncations = truncations
 
     def discard_archiving(self) -> None:
         """Give up the dead letters that are not pending, because the group no longer has a topic for them."""

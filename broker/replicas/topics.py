@@ -8,7 +8,7 @@ is read from the parent's complete replica until the child's replica exists on t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, Final, cast
@@ -19,6 +19,7 @@ from broker.config.topic_names import SHARDS_TOPIC
 from broker.metadata.backups import FORMER_IDS_FIELD, RESTORING_FIELD
 from broker.metadata.records import RangeRecord
 from broker.metadata.topic import Rules
+from broker.metadata.truncations import TRUNCATIONS_FIELD, Truncation
 from storage.log.partition import PartitionLog
 from storage.log.range_reader import RangeReader
 from storage.log.replicated.replica import RangeReplica
@@ -67,6 +68,8 @@ class ReplicatedTopic:
     """The partitions that a restore is filling. Clients are told that they have no leader."""
     former_ids: tuple[UUID, ...] = ()
     """See `Restored.former_ids`."""
+    truncations: Sequence[Any] = ()
+    """See `TRUNCATIONS_FIELD`."""
 
     @property
     def range_count(self) -> int:
@@ -94,6 +97,8 @@ class RangeTopics:
         """Called with each Raft group of a topic whose settings or partitions may have changed."""
         self.on_grown: Callable[[ReplicatedTopic], None] = lambda _: None
         """Called when a topic, which may be new, has got more partitions."""
+        self.on_truncated: Callable[[], None] = lambda: None
+        """Called when `truncations_of` has changed for some partition."""
         self.changes = 0
         """Incremented whenever a topic is created, deleted or grown."""
         self.topics_lsn = 0
@@ -134,6 +139,11 @@ class RangeTopics:
         if topic is None or not 0 <= index < len(topic.partitions):
             raise KafkaError(ErrorCode.unknown_topic_or_partition)
         return topic.partitions[index]
+
+    def truncations_of(self, topic_id: UUID, index: int) -> list[Truncation]:
+        topic = self._by_id.get(topic_id)
+        events = topic.truncations if topic is not None else ()
+        return [(term, ends[index]) for term, ends in events if index in ends]
 
     def is_restoring(self, partition: Partition) -> bool:
         topic = self._by_name.get(partition.topic)
@@ -263,6 +273,9 @@ class RangeTopics:
                 self._serve(group)
             if last >= len(topic.partitions):
                 self._grow(topic, group, len(topic.partitions), last)
+        if len(record.get(TRUNCATIONS_FIELD, ())) > len(topic.truncations):
+            topic.truncations = record[TRUNCATIONS_FIELD]
+            self.on_truncated()
 
     def _put_in_force(self, topic: ReplicatedTopic) -> None:
         for group, _ in topic.groups:

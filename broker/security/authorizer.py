@@ -9,7 +9,8 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from broker.security.caller import Caller, normalize_host
+from broker.config.group_settings import DEAD_LETTER_ID_SUFFIX
+from broker.security.caller import ANONYMOUS, Caller, normalize_host
 from wire.acls import WILDCARD, WILDCARD_PRINCIPAL, Acl, Operation, PatternType, Permission, ResourceType
 
 MAX_CACHED_DECISIONS: Final = 50_000
@@ -104,6 +105,10 @@ class Authorizer:
             for is_open in [pattern is PatternType.PREFIXED or name == WILDCARD]
         )
 
+    def may_read(self, owner: str, host: str, topic: str) -> bool:
+        """Whether a client with this `Caller.owner` and address may read the topic."""
+        return self.allows(Caller(owner or ANONYMOUS, host), Operation.READ, ResourceType.TOPIC, topic)
+
     def may_describe_from_somewhere(self, principal: str, topic: str) -> bool:
         """Whether the principal may describe the topic from at least one address."""
         named = self._covering(principal, ResourceType.TOPIC, topic) if self._acls_with_host else ()
@@ -128,6 +133,9 @@ class Authorizer:
         return found
 
     def _decide(self, caller: Caller, operation: Operation, resource_type: ResourceType, name: str) -> bool:
+        is_reserved = resource_type is ResourceType.TRANSACTIONAL_ID and name.endswith(DEAD_LETTER_ID_SUFFIX)
+        if is_reserved and operation is not Operation.DESCRIBE:
+            return False
         allowed = False
         for acl in self._covering(caller.principal, resource_type, name):
             if acl.host != WILDCARD and normalize_host(acl.host) != caller.host:

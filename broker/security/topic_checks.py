@@ -213,7 +213,10 @@ def configs(operation: Operation, response_field: str) -> Check:
 
 
 def _may_write_dead_letters(screening: Screening, resource: Any) -> bool:
-    """The broker writes dead letters on behalf of whoever names their topic. The handler refuses a repeated setting."""
+    """Return whether the caller has Write on the dead-letter topic that it names, if it names one.
+
+    The handler refuses a repeated setting. `DeadLetters` checks Read on each topic from which it copies records.
+    """
     named = (one.value for one in getattr(resource, "configs", ()) if one.name == DEAD_LETTER_TOPIC)
     topic = trim(next(named, None) or "")
     return not topic or screening.authorize(Operation.WRITE, TOPIC, topic)

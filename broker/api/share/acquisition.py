@@ -8,7 +8,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from broker.api.context import NodeContext
 from broker.api.data.current_offsets import CurrentOffsets
@@ -31,6 +31,7 @@ CONFIRM_MS: Final = 1_000
 """A waiting fetch confirms a cursor of this age, because `RecordsAvailable` may be lost or the shard may have moved."""
 FIRST_READ_BYTES: Final = 16 << 10
 """The first read of a partition shows how large its records are."""
+COUNT_READ_BYTES: Final = 256 << 10
 MAX_OFFERED_BATCHES: Final = 500
 MAX_LATE_ROUNDS: Final = 4
 """The offers that a fetch may make after its time is up. A new share-partition needs three."""
@@ -66,8 +67,19 @@ class _Read:
     size_bytes: int = 0
 
 
+class _Counted(NamedTuple):
+    """The size of a partition's batches from a cursor's offset `first` up to `end`."""
+
+    first: int
+    end: int
+    size_bytes: int
+
+
 class Acquisition:
-    """Acquires records for one ShareFetch request. It ends with the first records or errors, or after `max_wait`."""
+    """Acquires records for one ShareFetch request. It ends with the first records or errors, or after `max_wait`.
+
+    As in Kafka, it locks no record while it waits for the logs to have `min_bytes` beyond the group's cursors.
+    """
 
     def __init__(
         self, node: NodeContext, call: Call, session: ShareSession, request: ShareFetchRequest
@@ -80,6 +92,8 @@ class Acquisition:
         self._results: dict[PartitionId, Fields] = {}
         self._watched: dict[Cursor, Partition] = {}
         self._busy: list[Cursor] = []
+        self._counted: dict[Cursor, _Counted] = {}
+        self._lacks_bytes = False
         self._is_woken = False
         self._pause_ms = CONFIRM_MS
         self._sleep: tuple[Step, Timer] | None = None
@@ -95,8 +109,9 @@ class Acquisition:
         self._call.on_abandoned = self._stop
         while session.cursors and session.epoch == epoch and late_rounds < MAX_LATE_ROUNDS:
             self._is_woken, self._pause_ms = False, CONFIRM_MS
-            has_moved = yield from self._round()
+            has_moved = yield from self._round(may_wait=clock() < deadline_ms)
             left_ms = deadline_ms - clock()
+            has_moved |= self._lacks_bytes and left_ms <= 0
             if self._results or self._call.abandoned or (left_ms <= 0 and not has_moved):
                 break
             late_rounds += left_ms <= 0
@@ -105,7 +120,7 @@ class Acquisition:
         self._stop()
         return self._results
 
-    def _round(self) -> Steps[bool]:
+    def _round(self, *, may_wait: bool) -> Steps[bool]:
         """Make one request to the shard, if there is a reason. Returns whether another round might get further."""
         node, request, tenant = self._node, self._request, self._call.tenant
         self._records_left = min(request.max_records, self._settings.max_record_locks)
@@ -116,6 +131,10 @@ class Acquisition:
         offered: list[tuple[Offer, _Read]] = []
         cursors = list(self._session.cursors.items())
         start = self._session.epoch % len(cursors)  # The order rotates, so that no partition starves.
+        min_bytes = min(request.min_bytes, self._bytes_left)
+        self._lacks_bytes = (
+            may_wait and min_bytes > 1 and not (yield from self._has_bytes(cursors, min_bytes))
+        )
         for wanted, cursor in cursors[start:] + cursors[:start]:
             if not self._has_room() or len(offered) == PARTITIONS_PER_REQUEST or self._call.abandoned:
                 break
@@ -130,6 +149,45 @@ class Acquisition:
         self._free_cursors(wake=bool(offered))
         return has_moved or len(offered) == PARTITIONS_PER_REQUEST
 
+    def _has_bytes(self, cursors: list[tuple[PartitionId, Cursor]], min_bytes: int) -> Steps[bool]:
+        """Return whether the logs have `min_bytes` beyond the cursors. Errors and old records also end the wait."""
+        for wanted, cursor in cursors:
+            try:
+                partition = led_partition(self._node, self._call, wanted)
+                self._watch(cursor, partition)
+                min_bytes -= yield from self._count_bytes(partition, cursor, min_bytes)
+            except (KafkaError, ColdRead):
+                return True
+            if min_bytes <= 0:
+                return True
+            yield 10
+        return False
+
+    def _count_bytes(self, partition: Partition, cursor: Cursor, enough: int) -> Steps[int]:
+        """Continue the count of an earlier round, unless the cursor has moved. Raises as `Partition.fetch` does."""
+        first, committed = cursor.next_offset, self._settings.read_committed
+        if first is None:
+            return 0
+        counted = self._counted.get(cursor)
+        if counted is None or counted.first != first:
+            counted = _Counted(first, first, 0)
+        while counted.size_bytes < enough and counted.end < partition.readable_end(read_committed=committed):
+            found = partition.fetch(
+                counted.end,
+                read_committed=committed,
+                max_bytes=min(enough, COUNT_READ_BYTES),
+                at_least_one=True,
+                cached_only=True,
+            )
+            if found.next_offset <= counted.end:
+                break
+            size_bytes = found.size_bytes + found.skipped_bytes
+            counted = self._counted[cursor] = _Counted(
+                first, found.next_offset, counted.size_bytes + size_bytes
+            )
+            yield 30 + 5 * len(found.records) + size_bytes // 2048
+        return counted.size_bytes
+
     def _has_room(self) -> bool:
         return min(self._records_left, self._bytes_left, self._batches_left) > 0
 
@@ -140,10 +198,7 @@ class Acquisition:
             read.cursor,
             self._settings.read_committed,
         )
-        if cursor not in self._watched:
-            self._watched[cursor] = partition
-            cursor.waiters[self._wake] = None
-            partition.add_waiter(self._wake)
+        self._watch(cursor, partition)
         if cursor.leader_epoch != partition.log.term and partition.earliest_offset:
             # The shard finishes all offsets below the log start, and a new leader may not know its remote log yet.
             current = CurrentOffsets(node.read_barrier, node.cluster)
@@ -160,9 +215,11 @@ class Acquisition:
             partition.log.term,
             (partition.earliest_offset, partition.readable_end(read_committed=committed)),
         )
+        truncations = len(node.topics.truncations_of(*wanted))
         is_due = cursor.leader_epoch != epoch or node.scheduler.monotonic_ms() >= cursor.asked_ms + CONFIRM_MS
         offset, initial = cursor.next_offset, None
-        if not (is_due or cursor.start_timestamp is not None or (offset is not None and offset < log[1])):
+        has_records = offset is not None and offset < log[1] and not self._lacks_bytes
+        if not (is_due or cursor.start_timestamp is not None or has_records):
             return None
         cursor.is_busy, cursor.was_moved = True, False
         self._busy.append(cursor)
@@ -170,12 +227,12 @@ class Acquisition:
             offset = initial = yield from start_offset(
                 node, self._call, partition, cursor.start_timestamp, log[1]
             )
-        if offset is not None:
+        if offset is not None and not self._lacks_bytes:
             read.first = read.end = max(offset, log[0])
             yield from self._read(read, log[1])
         if not is_due and initial is None and read.end == offset:
             return None  # Tiered storage has yet to load the records.
-        return Offer(wanted, epoch, log, (read.first, read.end), list(read.batches), initial)
+        return Offer(wanted, epoch, log, (read.first, read.end), list(read.batches), initial, truncations)
 
     def _read(self, read: _Read, log_end: int) -> Steps[None]:
         """Add batches to `read` until the round has enough."""
@@ -245,6 +302,12 @@ class Acquisition:
         return has_moved
 
     # Waiting.
+
+    def _watch(self, cursor: Cursor, partition: Partition) -> None:
+        if cursor not in self._watched:
+            self._watched[cursor] = partition
+            cursor.waiters[self._wake] = None
+            partition.add_waiter(self._wake)
 
     def _wait(self, delay_ms: int, resume: Step) -> None:
         self._sleep = resume, self._node.scheduler.call_later(delay_ms, self._wake)

@@ -5,6 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 from broker.api.transactions.txn_errors import code_for
+from broker.config.group_settings import DEAD_LETTER_ID_SUFFIX
+from broker.coordinator.dead_letters import reserved_id
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
 from txn.transaction import Identity
@@ -17,6 +19,9 @@ LIBRDKAFKA_VERSION = 1
 
 
 def handle(node: CoordinatorShard, call: Call, request: EndTxnRequest) -> None:
+    if request.transactional_id.endswith(DEAD_LETTER_ID_SUFFIX):
+        _answer(call, reserved_id())
+        return
     node.coordinator.end(
         request.transactional_id,
         request.producer_id,

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from broker.config.group_settings import DEAD_LETTER_ID_SUFFIX
+from broker.coordinator.dead_letters import reserved_id
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call
 from txn.core.identities import InitRequest, check_identity, refusals
@@ -20,6 +22,9 @@ PRODUCER_FENCED_VERSION = 4
 def handle(node: CoordinatorShard, call: Call, request: InitProducerIdRequest) -> None:
     """Serve a request with a transactional id."""
     assert request.transactional_id is not None
+    if request.transactional_id.endswith(DEAD_LETTER_ID_SUFFIX):
+        _answer(call, reserved_id())
+        return
     node.coordinator.ids.init_producer(
         InitRequest(
             request.transactional_id,

@@ -119,7 +119,10 @@ def warning(recovery: Recovery, *, replace_lost: bool) -> Iterator[str]:
     )
     if groups := recovery.transactions.skipping_groups:
         yield "consumer groups that MAY SKIP INPUT, because their offsets outlive the output of a transaction."
-        yield f"  Move them back with `sealog group seek` before they run again: {', '.join(groups)}"
+        yield (
+            "  Move them back with `sealog group seek` or `sealog queue reset` before they run again: "
+            + ", ".join(groups)
+        )
     yield from _some(
         "have no record and will be deleted", [str(group) for group in found.unnamed], "range groups"
     )

@@ -11,6 +11,7 @@ The metadata and the range logs may be from different moments, so the plan resto
 - `/log-start` does not reach beyond the end of a log, because those offsets will be reused.
 - Nor does it lie before a log's oldest segment, because a start would take that for a lost file.
 - A tiered topic uploads and deletes nothing until its bucket is known to hold none of those offsets.
+- Each `/topic/` record says where its logs end, so that queues deliver the records that reuse offsets.
 - A range that starts anew has a loss term, so that no transaction that wrote to it elsewhere commits.
 - Producer ids and Raft group ids that the other nodes may have allocated are skipped.
 
@@ -26,6 +27,7 @@ from typing import Any, Final
 from broker.cli.offline.stopped_node import Records, Replica, ranges_in
 from broker.metadata.node_registry import NodeRecord, NodeState
 from broker.metadata.records import FIRST_GROUP, RangeRecord
+from broker.metadata.truncations import with_truncation
 from broker.tiering.records import RemoteRecord, after_unsafe_recovery, is_tiered
 from txn import keys
 
@@ -98,6 +100,7 @@ class Planner:
         ends = self._ends()
         self._log_starts(ends)
         self._remote_logs(ends)
+        self._truncations(ends)
         self._numbers()
         return plan
 
@@ -258,6 +261,17 @@ class Planner:
             # A lost range that is not replaced takes no writes, so it reuses no offset.
             put = after_unsafe_recovery(record, [ends.get((name, index), NO_END) for index in indexes]).put()
             self._put(put.key, put.value)
+
+    def _truncations(self, ends: Mapping[tuple[str, int], int]) -> None:
+        # A lost range that is not replaced reuses no offset, even if this node still has its parent.
+        lost = (self._ranges[group] for group in self._plan.lost if group not in self._plan.replaced)
+        leaderless = {(one.topic, index) for one in lost for index in range(one.first, one.last + 1)}
+        by_key: dict[str, dict[int, int]] = {}
+        for (topic, index), end in ends.items():
+            if keys.topic(topic) in self._records and (topic, index) not in leaderless:
+                by_key.setdefault(keys.topic(topic), {})[index] = end
+        for key, topic_ends in by_key.items():
+            self._put(key, with_truncation(self._records[key], self._here.base_term, topic_ends))
 
     # Id counters.
 

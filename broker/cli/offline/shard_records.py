@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from broker.coordinator import shard_log
+from broker.queues.share_partition import DONE, SharePartition
 from storage.log.range_reader import RangeReader
 from storage.log.reader import StoredBatch
 from txn import keys
@@ -28,6 +29,8 @@ class ShardRecords:
     store: dict[str, Any] = field(default_factory=dict)
     offsets: dict[tuple[keys.TxnKey, str], bool] = field(default_factory=dict)
     """For each transaction and consumer group with pending offsets in the log: whether they may have been committed."""
+    _acknowledged: dict[str, dict[keys.TxnKey, int]] = field(default_factory=dict)
+    """By share-partition and transaction: a record that is pending. For a share group, these count as its offsets."""
 
     def note_offsets(self, batch: StoreBatch) -> None:
         for path in (*batch.puts, *batch.deletes):
@@ -37,6 +40,16 @@ class ShardRecords:
                     path not in batch.puts and keys.group_offset(group_id, topic_id, partition) in batch.puts
                 )
                 self.offsets[key, group_id] = is_moved or self.offsets.get((key, group_id), False)
+            elif path.startswith(keys.SHARE_PARTITIONS) and path in batch.puts:
+                self._note_acknowledgements(path, SharePartition(*batch.puts[path]))
+
+    def _note_acknowledgements(self, path: str, records: SharePartition) -> None:
+        group_id, _ = keys.parse_share_partition(path)
+        pending = {status.transaction: first for first, _, status in records.runs() if status.transaction}
+        for key, offset in (self._acknowledged.get(path, {}) | pending).items():
+            is_done = records.runs((offset, offset + 1))[0][2] == DONE
+            self.offsets[key, group_id] = is_done or self.offsets.get((key, group_id), False)
+        self._acknowledged[path] = pending
 
 
 def read_shards(log: RangeReader, shards: range) -> dict[int, ShardRecords]:

@@ -6,12 +6,14 @@ from itertools import count
 
 import pytest
 
-from broker.config.group_settings import COPY_RECORDS, DEAD_LETTER_TOPIC, DELIVERY_COUNT_LIMIT
+from broker.config.group_settings import COPY_RECORDS, DEAD_LETTER_TOPIC, DELIVERY_COUNT_LIMIT, LOCK_DURATION
 from tests.simulation.queues.scene import LOCK_MS, OK, Consumer, Scene, Worker
+from tests.simulation.tiered.world import TieredWorld
 from tests.support.raw.share import REJECT, RELEASE
 from tests.support.sim import admin
 from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
+from tests.support.sim.producer import Producer
 from wire.apis import ApiKey
 from wire.errors import ErrorCode
 from wire.records.batch import COMPRESSION_GZIP
@@ -113,3 +115,40 @@ def test_a_compacted_topic_gets_letters_with_keys(single: Scene) -> None:
     assert [one.key for data in single.brokers.batches("dlq.t") for one in iterate_records(data)] == [
         b"t-0-0"
     ]
+
+
+def test_a_missing_topic_is_created_only_if_the_broker_setting_allows_it(scene: Scene) -> None:
+    scene.configure({DEAD_LETTER_TOPIC: "dlq.t", COPY_RECORDS: "true"})
+    scene.put(1)
+    reject_all(scene)
+    assert scene.brokers.node(0).topics.get("dlq.t") is None
+    enable = "errors.deadletterqueue.auto.create.topics.enable", 0, "true"
+    assert admin.change(scene.brokers.client(), admin.BROKER, "", [enable])[0] is OK
+    scene.advance(4_000)
+    assert (scene.committed("dlq.t", 0), scene.progress()) == ([b"job 0"], (1, 0))
+
+
+def test_a_client_can_neither_fence_nor_end_the_transaction_of_the_letters(single: Scene) -> None:
+    single.add_dead_letters()
+    single.put(1)
+    reject_all(single)
+    held = single.brokers.single.shard_of("q").coordinator.ids.by_name["q#sealog-dead-letters"]
+    intruder = Producer(single.brokers.client(), held.name)
+    intruder.producer_id, intruder.epoch = held.producer_id, held.epoch
+    assert intruder.end(False) is intruder.init() is ErrorCode.invalid_request
+
+
+def test_a_record_in_tiered_storage_is_copied_as_soon_as_it_is_loaded() -> None:
+    world = TieredWorld(1)
+    world.create_tiered()
+    scene = Scene(world)
+    scene.add_dead_letters()
+    scene.configure({LOCK_DURATION: 600_000})
+    (job,) = world.append(0)
+    consumer, partition = Consumer(scene), world.partitions(0)[0]
+    consumer.fetch()
+    world.offload()
+    assert consumer.acknowledge({0: REJECT}) is OK
+    scene.advance(150)
+    assert (scene.progress(), partition.waiters) == ((1, 0), {})
+    assert scene.committed("dlq.t", 0) == [job.value]

@@ -55,6 +55,22 @@ def test_a_waiting_fetch_is_woken_by_a_write_a_release_and_a_lost_connection(sce
         assert scene.brokers.scheduler.now_ms() - began_ms < 200
 
 
+def test_a_fetch_waits_for_min_bytes_without_locking_records(scene: Scene) -> None:
+    a, b, clock = Consumer(scene), Consumer(scene, "b"), scene.brokers.scheduler.now_ms
+    scene.put(1)
+    number = a.start_fetch(max_wait=60_000, min_bytes=500)
+    scene.advance(100)
+    began_ms = clock()
+    assert b.fetch(max_wait=1_200, min_bytes=500) == {0: 1}
+    assert 1_200 <= clock() - began_ms < 1_400
+    scene.put(30)  # 441 bytes: the record of the other member no longer counts.
+    scene.advance(100)
+    began_ms = clock()
+    scene.put(1)
+    assert [one.offset for one in a.received(number)] == list(range(1, 32))
+    assert clock() - began_ms < 200
+
+
 def test_a_record_that_fails_every_delivery_is_archived_without_its_neighbours(single: Scene) -> None:
     single.put(20)
     consumer, accepted, attempts = Consumer(single), [], []

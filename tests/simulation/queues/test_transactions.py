@@ -10,6 +10,7 @@ from broker.config.group_settings import (
     EXACTLY_ONCE,
     MAX_RECORD_LOCKS,
 )
+from raftish.tasks import sleep
 from tests.simulation.backup.site import Site
 from tests.simulation.queues.scene import LOCK_MS, OK, Consumer, Scene, Worker
 from tests.support.raw.share import ACCEPT, REJECT, RELEASE
@@ -144,6 +145,52 @@ def test_q7_only_transactions_accept_and_only_committed_records_are_delivered(sc
     assert worker.acknowledge(1) is worker.end(commit=False) is OK
     assert consumer.acknowledge({0: ACCEPT, 1: ACCEPT, 2: ACCEPT, 3: REJECT}) is OK
     assert consumer.fetch() == {1: 2, 2: 2}
+
+
+@pytest.mark.parametrize("case", ["v2", "v1 with a new epoch", "v1 after a commit", "v1 after an abort"])
+def test_a_delayed_list_commits_with_the_next_transaction_only_after_an_abort_of_v1(
+    single: Scene, case: str
+) -> None:
+    """The last case is the documented limit: the request equals one that the next transaction could send."""
+    holding(single, 2)
+    worker = Worker(single, v2=case == "v2")
+    delayed = Caller.of(worker.producer)
+    assert worker.acknowledge(0) is worker.end(commit=case == "v1 after a commit") is OK
+    if case == "v1 with a new epoch":
+        assert worker.producer.init() is OK
+    assert worker.acknowledge(1) is OK
+    is_accepted = delayed.commit_offset(5 if case == "v2" else 3, 1, group="q", metadata="ack:0") is OK
+    assert is_accepted == (case == "v1 after an abort")
+    assert (worker.end() is OK) == (case != "v1 after a commit")
+    assert single.progress()[1] == (0 if is_accepted else 1)
+
+
+def test_a_list_that_waits_in_the_broker_ends_with_its_connection(
+    single: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    holding(single, 1)
+    single.put(1)
+    worker, client, shard = (
+        Worker(single, v2=False),
+        single.brokers.client(),
+        single.brokers.single.shard_of("q"),
+    )
+    refresh_logs = shard.refresh_logs
+
+    async def slowly(queues):
+        await sleep(shard.scheduler, 500)
+        return await refresh_logs(queues)
+
+    monkeypatch.setattr(shard, "refresh_logs", slowly)
+    assert worker.acknowledge(0) is OK
+    topics = [{"name": "t", "partitions": [{"committed_offset": 2, "committed_metadata": "ack:1"}]}]
+    producer = {"transactional_id": "x", "producer_id": worker.producer.producer_id}
+    client.send(ApiKey.TXN_OFFSET_COMMIT, 3, **producer, group_id="q", topics=topics)
+    single.advance(100)
+    client.session.lost()
+    assert worker.end(commit=False) is worker.acknowledge(0) is OK
+    single.advance(500)
+    assert (worker.end(), single.progress()) == (OK, (1, 1))
 
 
 def test_an_open_transaction_keeps_its_records_when_the_shard_fails_over() -> None:

@@ -18,6 +18,7 @@ from broker.config.value_types import ConfigType
 from broker.controller.controller import Controller
 from broker.net.call import Call, Steps, error_fields, stepwise
 from broker.replicas.topics import ReplicatedTopic
+from broker.security.caller import Caller
 from txn import keys
 from wire.errors import ErrorCode, KafkaError
 
@@ -63,6 +64,17 @@ def _topic_resource(node: Controller, topic: ReplicatedTopic) -> Resource:
     return Resource(stored, list_default, check, partial(node.topics.configure, topic))
 
 
+def _group_resource(node: Controller, group_id: str, named: list[str], caller: Caller) -> Resource:
+    stored = node.stored_settings(keys.group_config(group_id))
+
+    def check(values: Mapping[str, str | None]) -> dict[str, str]:
+        checked = group_settings.validate(values, node.config)
+        return group_settings.with_author(checked, stored, named, caller.owner, caller.host)
+
+    settings = {name: text for name, text in stored.items() if name != group_settings.DEAD_LETTER_AUTHOR}
+    return Resource(settings, _no_list, check, partial(node.configure_group, group_id, caller.owner))
+
+
 def _no_list(name: str) -> NoReturn:
     raise KafkaError(ErrorCode.invalid_config, f"{name[:100]} is not a list of values")
 
@@ -74,12 +86,13 @@ def check_group_id(name: str) -> str:
     return name
 
 
-def find_resource(node: Controller, kind: int, name: str, owner: str) -> Resource:
-    """Return the resource that a request names.
+def find_resource(node: Controller, wanted: Any, caller: Caller) -> Resource:
+    """Return the resource that an item of a request names.
 
     Raises:
         KafkaError: INVALID_TOPIC_EXCEPTION, UNKNOWN_TOPIC_OR_PARTITION, INVALID_REQUEST.
     """
+    kind, name = wanted.resource_type, wanted.resource_name
     if kind == TOPIC_RESOURCE:
         if not name:
             raise KafkaError(ErrorCode.invalid_request, "a topic resource needs a name")
@@ -93,12 +106,7 @@ def find_resource(node: Controller, kind: int, name: str, owner: str) -> Resourc
             partial(node.configure, level, key),
         )
     if kind == GROUP_RESOURCE:
-        return Resource(
-            node.stored_settings(keys.group_config(check_group_id(name))),
-            _no_list,
-            lambda values: group_settings.validate(values, node.config),
-            partial(node.configure_group, name, owner),
-        )
+        return _group_resource(node, check_group_id(name), [one.name for one in wanted.configs], caller)
     raise KafkaError(ErrorCode.invalid_request, f"resources of type {kind} have no settings here")
 
 
@@ -137,7 +145,7 @@ def alter(
             if times[wanted.resource_type, wanted.resource_name] > 1:
                 raise KafkaError(ErrorCode.invalid_request, "each resource may be named once")
             _check_names(wanted)
-            resource = find_resource(node, wanted.resource_type, wanted.resource_name, call.caller.owner)
+            resource = find_resource(node, wanted, call.caller)
             values = resource.check(changed(resource, wanted))
         except KafkaError as refused:
             report(wanted, refused)

@@ -41,6 +41,7 @@ def test_metadata_about_missing_offsets_is_truncated():
     }
     plan = planned(records, {16: replica({0: 10, 1: 20})})
     assert plan.puts[keys.log_starts("t")] == {0: 10, 1: 3, 2: 40}
+    assert plan.puts[keys.topic("t")]["truncations"] == [[2003, {0: 10, 1: 20}]]
     assert plan.cut == {("t", 0): (10, 15)}
     assert plan.lost == [17]
     assert RangeRecord.of(plan.puts[keys.replicated_range(17)]).lost

@@ -59,3 +59,15 @@ def test_offsets_of_a_transaction_are_traced_to_their_group():
     assert [read(history[:end]).offsets for end in (1, 2)] == [
         {(OLD.key, "g"): moved} for moved in (False, True)
     ]
+
+
+def test_acknowledgements_of_a_transaction_are_traced_to_their_share_group():
+    path = keys.share_partition("q", UUID(int=1), 0)
+    pending, released, done = [[0, 0, 1, *OLD.key], [1, 0, 0]], [[0, 0, 1], [1, 0, 0]], [[1, 0, 0]]
+    for states, is_committed in (
+        ([pending], False),
+        ([pending, done], True),
+        ([pending, released, done], False),
+    ):
+        history = [(0, [StoreBatch(0, {path: [runs]}, [])]) for runs in states]
+        assert read(history).offsets == {(OLD.key, "q"): is_committed}
