@@ -11,10 +11,11 @@ from typing import Any, Final
 
 import msgspec
 
-from pyspark_sealog.formats.shapes import NULL, Field, Shape, record_of
+from pyspark_sealog.formats.shapes import NULL, Default, Field, Shape, record_of
 from pyspark_sealog.formats.values import (
     LOGICAL_TYPES,
     UNBOUNDED_PRECISION,
+    VALUE_ERRORS,
     Mapped,
     WriterSchema,
     mapped_array,
@@ -22,6 +23,7 @@ from pyspark_sealog.formats.values import (
     mapped_map,
     mapped_struct,
 )
+from pyspark_sealog.formats.widening import default_of
 from wire.schemas.errors import DecodeError
 
 
@@ -39,6 +41,7 @@ class _Schema(msgspec.Struct):
     keys: _Schema | None = None
     values: _Schema | None = None
     parameters: dict[str, str] = msgspec.field(default_factory=dict)
+    default: Any = None
 
 
 def _expect(kind: str, *types: type) -> Mapped:
@@ -58,6 +61,7 @@ def _binary(value: Any) -> Any:
 
 
 _ENVELOPES: Final = msgspec.json.Decoder(_Envelope)
+_SCHEMAS: Final = msgspec.json.Decoder(_Schema, float_hook=Decimal)
 _PAYLOADS: Final = msgspec.json.Decoder(float_hook=Decimal)
 _SCALARS: Final = {
     "boolean": _expect("boolean", bool),
@@ -90,7 +94,7 @@ def split(record: bytes, rejected: Collection[int] = ()) -> tuple[WriterSchema, 
 
 @lru_cache(maxsize=256)
 def _writer_schema(text: bytes) -> WriterSchema:
-    mapped = _expect(NULL.kind) if text == b"null" else _map(msgspec.json.decode(text, type=_Schema))
+    mapped = _expect(NULL.kind) if text == b"null" else _map(_SCHEMAS.decode(text))
     return WriterSchema(mapped.shape, lambda payload: mapped.apply(_PAYLOADS.decode(payload)))
 
 
@@ -106,7 +110,8 @@ def _map(schema: _Schema) -> Mapped:
 def _map_stored(schema: _Schema) -> Mapped:
     if schema.type == "struct" and all(one.field for one in schema.fields):
         fields = {one.field: _map(one) for one in schema.fields}
-        shape = record_of(Field(name, mapped.shape) for name, mapped in fields.items())
+        defaults = {one.field: _default(one.default, fields[one.field]) for one in schema.fields}
+        shape = record_of(Field(name, one.shape, default=defaults[name]) for name, one in fields.items())
         return _expect("record", dict).then(mapped_struct(shape, fields))
     if schema.type == "array" and schema.items:
         return _expect("array", list).then(mapped_array(_map(schema.items)))
@@ -115,3 +120,10 @@ def _map_stored(schema: _Schema) -> Mapped:
     if schema.type not in _SCALARS:
         raise DecodeError(f"the record's schema has an unknown or incomplete type {schema.type!r}")
     return _SCALARS[schema.type]
+
+
+def _default(given: Any, mapped: Mapped) -> Default | None:
+    try:
+        return default_of(mapped.apply(given), mapped.shape)
+    except (DecodeError, *VALUE_ERRORS):
+        return None  # A default that does not match its type leaves the payload valid.

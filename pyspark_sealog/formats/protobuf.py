@@ -110,5 +110,6 @@ def _map_value(field: Any, parents: tuple[str, ...]) -> Mapped:
         return _map_message(field.message_type, parents)
     if field.enum_type is not None:
         symbols = {value.number: value.name for value in reversed(field.enum_type.values)}
-        return Mapped(Shape("string"), lambda number: symbols.get(number, str(number)))
+        shape = Shape("enum", symbols=tuple(sorted((name, number) for number, name in symbols.items())))
+        return Mapped(shape, lambda number: symbols.get(number, str(number)))
     return Mapped(Shape("bytes")) if field.type == FieldDescriptor.TYPE_BYTES else _SCALARS[field.cpp_type]

@@ -25,6 +25,7 @@ _SCALARS: Final[dict[str, tuple[pa.DataType, T.DataType]]] = {
     "double": (pa.float64(), T.DoubleType()),
     "decimal": (pa.string(), T.StringType()),
     "string": (pa.string(), T.StringType()),
+    "enum": (pa.string(), T.StringType()),
     "bytes": (pa.binary(), T.BinaryType()),
     "date": (pa.date32(), T.DateType()),
     "timestamp": (pa.timestamp("us", "UTC"), T.TimestampType()),
@@ -55,6 +56,8 @@ class Shape(Struct, frozen=True, omit_defaults=True, cache_hash=True):
     """A Protobuf message is identified by its full name. Avro ignores the namespace."""
     precision: int = 0
     scale: int = 0
+    symbols: tuple[tuple[str, int], ...] = ()
+    """The names and numbers of a Protobuf `enum`, sorted. An Avro enum has no numbers, and is a named `string`."""
 
     @property
     def label(self) -> str:
@@ -150,9 +153,18 @@ def spark_type(shape: Shape) -> T.DataType:
 @lru_cache(maxsize=1024)
 def by_name_only(shape: Shape) -> Shape:
     """Drop the numbers, aliases and defaults of all fields, so that they match by name and are null if missing."""
+    if shape.kind == "enum":
+        return Shape("string")
     return replace(
         shape, fields=tuple(Field(field.name, by_name_only(field.shape)) for field in shape.fields)
     )
+
+
+@lru_cache(maxsize=1024)
+def without_defaults(shape: Shape) -> Shape:
+    """Drop the defaults of all fields, so that they are null if missing."""
+    fields = (replace(field, shape=without_defaults(field.shape), default=None) for field in shape.fields)
+    return replace(shape, fields=tuple(fields))
 
 
 def common_kind(a: Shape, b: Shape) -> str | None:
@@ -238,6 +250,8 @@ def _merge(old: Shape, new: Shape) -> Shape:
         known, added = _merge_fields(branches(old), branches(new), pair_branches(new, old))
         return union_of((field.shape for field in added), known)
     merged = next((shape for shape in (old, new) if shape.kind == kind), Shape(kind))
+    if kind == "enum":
+        return replace(merged, symbols=tuple(sorted({*old.symbols, *new.symbols})))
     if kind == "decimal":
         scale = max(old.scale, new.scale)
         digits = max(_INTEGER_DIGITS.get(one.kind, one.precision - one.scale) for one in (old, new))

@@ -7,6 +7,7 @@ layout with `evolve`, and runs the query again.
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -32,6 +33,7 @@ from pyspark_sealog.formats.shapes import (
     holds,
     merge,
     record_of,
+    without_defaults,
 )
 from pyspark_sealog.formats.values import VALUE_ERRORS
 from pyspark_sealog.formats.widening import child, entries
@@ -72,6 +74,7 @@ class _Notes:
     failures: Failures = field(default_factory=dict)
     findings: list[Finding] = field(default_factory=list)
     truncates: list[int] = field(default_factory=list)
+    written: list[Written] = field(default_factory=list)
 
 
 class RecordDecoder:
@@ -157,7 +160,7 @@ class RecordDecoder:
         if format_.name == "json":
             return pa.array(list(self._json_texts(data, notes)), pa.string())
         if format_.name == "string":
-            groups = [Written(Shape("bytes"), list(range(len(data))), data)]
+            notes.written = [Written(Shape("bytes"), list(range(len(data))), data)]
         else:
             groups = self._as_written(data, notes)
             notes.findings += [
@@ -165,8 +168,9 @@ class RecordDecoder:
                 for one in groups
                 if not holds(shape, one.shape)
             ]
-            groups = [one for one in groups if holds(shape, one.shape)]
-        return assemble(groups, shape, len(data), notes.failures)
+            notes.written = [one for one in groups if holds(shape, one.shape)]
+        # A default would make a row depend on whether it was written before or after its column was added.
+        return assemble(notes.written, without_defaults(shape), len(data), notes.failures)
 
     def _as_written(self, data: pa.Array, notes: _Notes) -> list[Written]:
         registry = self._registries.get(notes.side)
@@ -189,7 +193,6 @@ class RecordDecoder:
             notes.findings.append(Finding(notes.side, unknown_id=min(registry.unknown)))
         if notes.side == "key" and self._settings.is_keyed:
             return groups  # A key stays the same key if a field is renamed, or added with a default.
-        # A default would make a row depend on whether it was written before or after its column was added.
         return [group._replace(shape=by_name_only(group.shape)) for group in groups]
 
     def _schema_id(self, data: pa.Array, group: Written, notes: _Notes) -> int | None:
@@ -224,7 +227,8 @@ class RecordDecoder:
         for row in pc.indices_nonzero(keys.is_null()).to_pylist():
             notes.failures.setdefault(row, f"null, but {self._settings.mode} mode needs a key")
         if self._settings.key.is_self_describing:
-            return key_ids(keys, self._shapes["key"])
+            shape = self._shapes["key"]  # Unlike the stored keys, their ids need the defaults.
+            return key_ids(assemble(notes.written, shape, len(keys), notes.failures), shape)
         if self._settings.key.name != "json":
             return keys.cast(pa.binary())
         ids = keys.cast(pa.binary()).to_pylist()
@@ -346,6 +350,12 @@ def _evolve_side(stored: Shape, findings: list[Finding], mixed_types: bool) -> S
 
 
 def _check_names(shape: Shape) -> None:
+    for (symbol, number), (following, other_number) in itertools.pairwise(shape.symbols):
+        if symbol == following:
+            raise SchemaError(
+                f"the enum symbol {symbol} has the numbers {number} and {other_number}, "
+                f"so keys cannot be compared. {_REJECT_HINT}"
+            )
     seen: dict[str, Field] = {}
     for one in shape.fields:
         if (other := seen.setdefault(one.name.lower(), one)) is not one:

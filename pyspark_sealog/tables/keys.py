@@ -70,6 +70,10 @@ def _texts(array: pa.Array, shape: Shape) -> list[str | None]:
             texts = [
                 json.dumps((data or b"").decode("latin-1")) for data in array.cast(pa.binary()).to_pylist()
             ]
+        case "enum":
+            # A number for which the writer's schema has no symbol is decoded as its digits.
+            symbols = dict(shape.symbols)
+            texts = [_number(Decimal(symbols.get(name, name) or 0)) for name in array.to_pylist()]
         case "boolean":
             texts = list(map(json.dumps, array.to_pylist()))
         case _:

@@ -7,12 +7,14 @@ from typing import Final
 import pyarrow as pa
 from msgspec import Struct
 
-from pyspark_sealog.formats.shapes import NULL, Field, Shape, retyped
+from pyspark_sealog.formats.shapes import NULL, Field, Shape, retyped, without_defaults
 from pyspark_sealog.formats.widening import widen
 
 OWN_PREFIX: Final = "_kafka_"
 """Begins the names of the job's own columns. Iceberg reserves shorter names such as `_partition`."""
 KEY: Final = "_kafka_key"
+TOMBSTONE: Final = "_kafka_tombstone"
+"""Tells a null value from a record of nulls in an append table, because they differ once the record is in a union."""
 
 
 class Layout(Struct, frozen=True, omit_defaults=True):
@@ -37,13 +39,16 @@ class Layout(Struct, frozen=True, omit_defaults=True):
         """Return a table's rows with the columns of `wider`, followed by those that belong to neither layout."""
         nothing = pa.nulls(len(rows))
         if self.value.is_struct:
-            values = rows.select([field.name for field in self.value.fields]).to_struct_array()
+            fields = [field.name for field in self.value.fields]
+            is_null = rows[TOMBSTONE].fill_null(False) if TOMBSTONE in rows.schema.names else None
+            values = pa.StructArray.from_arrays(rows.select(fields).columns, fields, mask=is_null)
         else:
             values = nothing if self.value == NULL else rows["value"]
         values = widen(values, self.value, wider.value)
         arrays = values.flatten() if wider.value.is_struct else [values] * (wider.value != NULL)
         if wider.key != NULL:
-            arrays.append(widen(nothing if self.key == NULL else rows[KEY], self.key, wider.key))
+            keys = nothing if self.key == NULL else rows[KEY]
+            arrays.append(widen(keys, self.key, without_defaults(wider.key)))
         others = self.other_columns(rows.schema.names, wider)
         names = [*(field.name for field in wider.columns()), *others]
         return pa.record_batch([*arrays, *(rows[name] for name in others)], names)

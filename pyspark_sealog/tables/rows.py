@@ -19,13 +19,20 @@ from pyspark_sealog.source.options import SourceOptions
 from pyspark_sealog.source.task import RangePartition, read_partition
 from pyspark_sealog.tables.decoding import RecordDecoder, evolve
 from pyspark_sealog.tables.evolution import quoted
-from pyspark_sealog.tables.layout import KEY, OWN_PREFIX, Layout
+from pyspark_sealog.tables.layout import KEY, OWN_PREFIX, TOMBSTONE, Layout
 from pyspark_sealog.tables.settings import TableSettings
 from pyspark_sealog.tables.upserts import DELETED, KEY_ID, KEY_TIMESTAMP
 
 _CORRUPT: Final = "_corrupt_record"
 _METADATA: Final = ("partition", "offset", "timestamp")
-_RESERVED: Final = (KEY, KEY_ID, KEY_TIMESTAMP, DELETED, *(OWN_PREFIX + name for name in _METADATA))
+_RESERVED: Final = (
+    KEY,
+    KEY_ID,
+    KEY_TIMESTAMP,
+    DELETED,
+    TOMBSTONE,
+    *(OWN_PREFIX + name for name in _METADATA),
+)
 
 
 class Input(NamedTuple):
@@ -80,6 +87,8 @@ class Batch(NamedTuple):
         if settings.is_keyed:
             columns += [F.col("key_id").alias(KEY_ID), F.col("timestamp").alias(KEY_TIMESTAMP)]
             columns.append(F.col("value").isNull().alias(DELETED))
+        elif settings.value.is_self_describing:
+            columns.append(F.col("value").isNull().alias(TOMBSTONE))
         return self.frame.where("error IS NULL").select(*columns)
 
     def dead_letters(self, topic: str, topic_id: str) -> DataFrame:

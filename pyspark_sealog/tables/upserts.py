@@ -12,7 +12,7 @@ from typing import Final
 
 KEY_ID: Final = "_kafka_key_id"
 KEY_TIMESTAMP: Final = "_kafka_key_timestamp"
-DELETED: Final = "_kafka_tombstone"
+DELETED: Final = "_kafka_deleted"
 """A column of batches that is true for deletes. Tables do not have it."""
 VERSION: Final = (KEY_ID, "_kafka_partition", "_kafka_offset", KEY_TIMESTAMP)
 """The columns that decide between two records."""

@@ -54,6 +54,7 @@ def test_generated_values_survive_generated_schema_changes(
     [
         "a branch is put first",
         "a record becomes one of several event types",
+        "a record of nulls and a tombstone precede a union",
         "a decimal grows",
         "an optional field gains a branch",
         "the year 10000",
@@ -68,7 +69,7 @@ def test_a_table_that_starts_empty_evolves(
     job = new_job(spark, tmp_path, TableSettings(topic, options, value=Format(format_of(steps))))
     assert catch_up(job) == [(0, 0, 0)]
     for step in steps:
-        topics.append(topic, [record(None, encoded(url, topic, step.schema, step.written))])
+        topics.append(topic, [record(None, step.value(url, topic))])
         assert catch_up(job) == [(1, 0, 0)]
     assert stored_values(spark, tmp_path / "table") == [step.row for step in steps]
     assert len(read_table(tmp_path / "table", "_kafka_offset")) == len(steps), (

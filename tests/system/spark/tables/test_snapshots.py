@@ -43,16 +43,19 @@ def test_no_version_is_torn_under_16_overlapping_writers_on_three_nodes(
             read_common_snapshot(*tables)
         with transfers.writing(cluster.bootstrap, names, writers=16):
             wait_until("transfers have committed", lambda: len(topics.snapshot(names[1])) > 32)
+            earlier = sum(debits.records for debits, _ in (job.catch_up() for _ in range(2)))
             first, _ = job.catch_up()
             second = job.catch_up()
             next(second)
         assert first.position.cut.excluded, "the snapshot was taken among open transactions"
         common = read_common_snapshot(*tables)  # Only the first table has the second snapshot so far.
         assert [one.position.snapshot for one in common] == [first.position.snapshot] * 2
-        assert balance(*(one.rows for one in common)) == (first.records, 0)
+        assert balance(*(one.rows for one in common)) == (earlier + first.records, 0)
         list(second)
-        assert balance(*(one.rows for one in read_common_snapshot(*tables))).wrong == 0
         catch_up(job)
+        for debits, credits in zip(*(table.versions() for table in tables), strict=True):
+            assert debits.position.snapshot == credits.position.snapshot is not None
+            assert balance(tables[0].read(debits.id), tables[1].read(credits.id)).wrong == 0
         assert balance(*(table.read() for table in tables)) == (len(topics.snapshot(names[0])), 0)
         with patch.object(Cluster, "take_snapshot", side_effect=AssertionError("the topics are unchanged")):
             assert catch_up(job) == []

@@ -7,7 +7,7 @@ import msgspec
 import pyarrow as pa
 
 from pyspark_sealog.tables.decoding import RecordDecoder, evolve
-from pyspark_sealog.tables.layout import Layout
+from pyspark_sealog.tables.layout import TOMBSTONE, Layout
 from pyspark_sealog.tables.settings import Format, TableSettings
 
 
@@ -31,14 +31,18 @@ class ModelTable:
         batch = self._decode(values, keys or [b"key"] * len(values))
         return Decoded(plain_values(batch["value"]), batch["error"].to_pylist(), batch["key_id"].to_pylist())
 
-    def append(self, values: Sequence[bytes]) -> None:
+    def stored_keys(self, keys: Sequence[bytes]) -> list[Any]:
+        return plain_values(self._decode([None] * len(keys), keys)["key"])
+
+    def append(self, values: Sequence[bytes | None]) -> None:
         before, batch = self._layout, self._decode(values, [None] * len(values))
         assert batch["error"].drop_null().to_pylist() == []
         self._batches = [before.convert(rows, self._layout) for rows in self._batches]
-        self._batches.append(pa.RecordBatch.from_struct_array(batch["value"]))
+        added = pa.RecordBatch.from_struct_array(batch["value"])
+        self._batches.append(added.append_column(TOMBSTONE, batch["value"].is_null()))
 
     def rows(self) -> list[Any]:
-        return plain_values(pa.Table.from_batches(self._batches).to_struct_array())
+        return plain_values(pa.Table.from_batches(self._batches).drop_columns(TOMBSTONE).to_struct_array())
 
     def _decode(self, values: Sequence[bytes | None], keys: Sequence[bytes | None]) -> pa.RecordBatch:
         numbers = range(len(values))

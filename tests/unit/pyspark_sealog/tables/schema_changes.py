@@ -14,9 +14,12 @@ FEE, CREDIT, DEBIT = (record_schema(f"bank.{name}", n="int") for name in ("Fee",
 class Step(NamedTuple):
     schema: Any
     written: Any
-    """A payload, or a value for fastavro."""
+    """A payload, a value for fastavro, or None for a tombstone."""
     row: dict[str, Any]
     """As `plain_values` returns it, once the table has all steps."""
+
+    def value(self, url: str, subject: str) -> bytes | None:
+        return None if self.written is None else encoded(url, subject, self.schema, self.written)
 
 
 def _field(type_: Any, written: Any, stored: Any) -> Step:
@@ -33,6 +36,7 @@ def _proto(text: str, payload: bytes, **row: Any) -> Step:
     return Step(f'syntax = "proto3"; {text}', payload, row)
 
 
+_PING = record_schema("Ping", at=["null", "int"])
 _ORDER = "message Order { int32 id = 1; }"
 _EVENT = "message Event { oneof kind { Ping ping = 1; int32 n = 2; } }"
 CHANGES = {
@@ -63,6 +67,11 @@ CHANGES = {
     "a record becomes one of several event types": [
         Step(CREDIT, {"n": 1}, {"Credit": {"n": 1}}),
         Step([DEBIT, CREDIT], ("bank.Debit", {"n": 2}), {"Debit": {"n": 2}}),
+    ],
+    "a record of nulls and a tombstone precede a union": [
+        Step(_PING, {"at": None}, {"Ping": {}}),
+        Step(_PING, None, {}),
+        Step([DEBIT, _PING], ("bank.Debit", {"n": 2}), {"Debit": {"n": 2}}),
     ],
     "a decimal grows": [_decimal(10, "1.25"), _decimal(12, "1234567890.12")],
     "an optional field gains a branch": [

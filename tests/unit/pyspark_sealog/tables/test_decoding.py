@@ -45,7 +45,7 @@ def test_a_schema_change_gives_the_same_rows_in_one_batch_and_in_two(
     change: str, url: str, topic: str
 ) -> None:
     steps = CHANGES[change]
-    records = [encoded(url, f"{topic}-value", step.schema, step.written) for step in steps]
+    records = [step.value(url, f"{topic}-value") for step in steps]
     for batches in ([records], [[record] for record in records]):
         table = ModelTable(url, format_of(steps))
         for batch in batches:
@@ -191,6 +191,8 @@ _INT = {"type": "int32"}
         ({"type": "array", "items": {"type": "string"}}, "ab", None),
         (_MONEY | {"parameters": {"connect.decimal.precision": "0"}}, 42, None),
         (_MONEY | {"parameters": {"scale": "2000000000"}}, "/w==", None),
+        (_INT | {"default": "x"}, 1, 1),
+        (_INT | {"default": 1}, 2, 2),
         (_INT, 1.5, None),
         (_INT, 2**40, None),
         ({"type": "other"}, 1, None),
@@ -272,6 +274,7 @@ _WITH_REGION = record_schema("Key", id="int", tag="string", region=("string", "e
 _RENAMED = _KEY | {"fields": [{"name": "number", "type": "int", "aliases": ["id"]}, _KEY["fields"][1]]}
 _PROTO_KEY = 'syntax = "proto3"; message Key { sint32 id = 1; }'
 _NEW_PROTO_KEY = 'syntax = "proto3"; message Key { sint64 number = 1; string region = 2; }'
+_ENUM_KEY = 'syntax = "proto3"; message Key { Region region = 1; } enum Region { NONE = 0; %s }'
 
 
 @pytest.mark.parametrize(
@@ -289,6 +292,8 @@ _NEW_PROTO_KEY = 'syntax = "proto3"; message Key { sint64 number = 1; string reg
         ),
         ((CREDIT, b"\2"), [DEBIT, CREDIT], b"\2\2", b"\0\2"),
         ((_PROTO_KEY, b"\0\x08\2"), _NEW_PROTO_KEY, b"\0\x08\2", b"\0\x08\2\x12\1x"),
+        ((_ENUM_KEY % "EU = 1;", b"\0\x08\1"), _ENUM_KEY % "EUROPE = 1;", b"\0\x08\1", b"\0"),
+        ((_ENUM_KEY % "", b"\0\x08\1"), _ENUM_KEY % "EU = 1;", b"\0\x08\1", b"\0\x08\2"),
     ],
 )
 def test_a_key_stays_the_same_when_its_schema_changes(
@@ -300,6 +305,35 @@ def test_a_key_stays_the_same_when_its_schema_changes(
         ids = [table.decode([b""], [key]).key_ids[0] for key in keys]
         assert None not in ids
         assert ids[0] == ids[1] != ids[2]
+
+
+def test_a_renumbered_enum_symbol_stops_the_job_only_in_a_key(url: str, topic: str) -> None:
+    records = [encoded(url, topic, _ENUM_KEY % f"EU = {n};", bytes([0, 8, n])) for n in (1, 2)]
+    table = ModelTable(url, "protobuf", "protobuf", mode="upsert")
+    assert table.decode(records, records[:1] * 2).values == [{"region": "EU"}] * 2
+    with pytest.raises(TableError, match="EU has the numbers 1 and 2"):
+        table.decode(records, records)
+
+
+@pytest.mark.parametrize(
+    ("type_", "default", "other"), [(_INT, 1, 2), (_MONEY, "/w==", "AA=="), (_MONEY, 0.1, 0.2)]
+)
+def test_a_key_in_connects_json_may_gain_a_field_with_a_default(
+    type_: dict[str, Any], default: Any, other: Any
+) -> None:
+    wider = connect_struct(id=_INT, x=type_ | {"default": default})
+    keys = [connect_record(connect_struct(id=_INT), {"id": 1})]
+    keys += [connect_record(wider, {"id": 1, "x": x}) for x in (default, other)]
+    table = ModelTable(NO_REGISTRY, "binary", "connect-json", mode="upsert")
+    ids = [table.decode([b""], [key]).key_ids[0] for key in keys]
+    assert None not in ids
+    assert ids[0] == ids[1] != ids[2]
+
+
+def test_a_stored_key_does_not_take_the_defaults_of_later_keys_in_its_batch(url: str, topic: str) -> None:
+    keys = [encoded(url, topic, _KEY, b"\2\2a"), encoded(url, topic, _WITH_REGION, b"\4\2a\4eu")]
+    stored = ModelTable(url, "binary", "avro", mode="upsert").stored_keys(keys)
+    assert stored == [{"id": 1, "tag": "a"}, {"id": 2, "tag": "a", "region": "eu"}]
 
 
 def test_json_keys_are_compared_by_value() -> None:
