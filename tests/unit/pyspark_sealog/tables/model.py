@@ -55,14 +55,15 @@ class ModelTable:
                 "timestamp": pa.array(numbers, pa.timestamp("us", "UTC")),
             }
         )
-        for _ in range(2):
+        # A schema that the layout held needs a further step if another one has turned its column into a union.
+        for _ in range(len(values) + 1):
             batch = RecordDecoder(self._settings, self._layout).decode(records)
             batch.validate(full=True)
             wider = evolve(self._settings, self._layout, batch["findings"].drop_null().to_pylist())
             if wider == self._layout:
                 return batch
             self._layout = msgspec.json.decode(msgspec.json.encode(wider), type=Layout)
-        raise AssertionError("one step of evolution must be enough")
+        raise AssertionError("each step of evolution must take in at least one record")
 
 
 def plain_values(array: pa.Array | pa.ChunkedArray) -> list[Any]:

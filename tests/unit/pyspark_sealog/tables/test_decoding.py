@@ -11,7 +11,7 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.schema_registry.protobuf import ProtobufSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from pyspark_sealog.errors import TableError
@@ -28,6 +28,7 @@ NO_REGISTRY = "http://127.0.0.1:1"
 
 @settings(max_examples=campaign_size("SEALOG_SCHEMA_CHAINS", 100, soak=1_000))
 @given(seed=st.integers(0, 2**32), batch_size=st.sampled_from([1, 3, 5, 12]), shuffled=st.booleans())
+@example(seed=81, batch_size=3, shuffled=True)  # One batch takes two steps of evolution.
 def test_generated_values_survive_generated_schema_changes(
     seed: int, batch_size: int, shuffled: bool
 ) -> None:
