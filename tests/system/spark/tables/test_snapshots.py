@@ -17,7 +17,7 @@ from pyspark_sealog.tables.writer import TableWriter
 from tests.support.shared_cluster import SharedCluster
 from tests.system.spark.harness.topics import Topics, wait_until
 from tests.system.spark.tables.jobs import TableClass, catch_up, new_job, run_command
-from tests.system.spark.tables.readers import TIMEOUT_S, begin, read_table, transact
+from tests.system.spark.tables.readers import TIMEOUT_S, begin, consume, read_table, transact
 from wire.client.metadata import TopicPartition
 
 
@@ -56,7 +56,9 @@ def test_no_version_is_torn_under_16_overlapping_writers_on_three_nodes(
         for debits, credits in zip(*(table.versions() for table in tables), strict=True):
             assert debits.position.snapshot == credits.position.snapshot is not None
             assert balance(tables[0].read(debits.id), tables[1].read(credits.id)).wrong == 0
-        assert balance(*(table.read() for table in tables)) == (len(topics.snapshot(names[0])), 0)
+        for name in names:
+            committed = [(offset, key) for _, offset, _, key, _ in consume(cluster.bootstrap, name, 1)]
+            assert read_table(tmp_path / name, "_kafka_offset, _kafka_key") == committed
         with patch.object(Cluster, "take_snapshot", side_effect=AssertionError("the topics are unchanged")):
             assert catch_up(job) == []
 
