@@ -149,7 +149,8 @@ class Table(ABC):
 
     def remove(self, rows: DataFrame) -> None:
         """Delete the rows with these topic ids, partitions and offsets."""
-        self._merge(self.name, rows, f"ON {_SAME_RECORD} WHEN MATCHED THEN DELETE")
+        # The rows may come from this table. Spark 4.1 cannot plan a MERGE from a view of an Iceberg table.
+        self._merge(self.name, rows.localCheckpoint(), f"ON {_SAME_RECORD} WHEN MATCHED THEN DELETE")
 
     def delete_where(self, condition: str) -> None:
         self.spark.sql(f"DELETE FROM {self.name} WHERE {condition}")
