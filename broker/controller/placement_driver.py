@@ -133,6 +133,9 @@ class PlacementDriver:
         ranges = {METADATA_GROUP: self._metadata(), **self._view.summaries.for_placement()}
         for group, stall in self._reconciler.stalls().items():
             ranges[group] = replace(ranges[group], is_stalled=True, stalled_by=stall.target)
+        for node in nodes:
+            for group in ranges.keys() & node.damaged_groups:
+                ranges[group] = replace(ranges[group], damaged=ranges[group].damaged | {node.id})
         self._groups = {one.name: group for group, one in ranges.items()}
         return decide(
             nodes, list(ranges.values()), policy, now_ms, lambda name: self.size_of(self._groups[name]) or 0

@@ -220,6 +220,9 @@ class _Range:
         for node in sorted(surplus, key=lambda node: (node in intact, node == report.leader, node)):
             if not (text := self._removal_obstacle(record.replicas, node, intact)):
                 return self._write(f"removing the replica on node {node}", moves.started(record, node))
+        if not wanted.is_requested and cluster.damaged(self.group).intersection(intact).issuperset(nodes):
+            # A repair may be disabled or lack disk space, and placement can keep another replica instead.
+            return self._give_up(wanted, text)
         return self._blocked(wanted, text, needed)
 
     # fault point: reconciler.cannot-wait

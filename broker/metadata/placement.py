@@ -111,6 +111,8 @@ class RangeView:
     """The copy to its new replica makes no progress."""
     stalled_by: int | None = None
     """The node of that replica, if the fault lies there."""
+    damaged: frozenset[int] = frozenset()
+    """The nodes that list the range in their `damaged_groups`."""
 
     @classmethod
     def of(cls, record: RangeRecord, report: LeaderStatus | None) -> RangeView:
@@ -477,11 +479,11 @@ class _Decision:
         def order(node: int) -> tuple[object, ...]:
             cost = costs.change(one.replicas, _less(one.replicas, node), one.wanted)
             is_low = node in self.nodes and self.nodes[node].is_disk_low
-            is_kept = bool(moves.removal_obstacle(one.replicas, node, intact))
-            return is_kept, cost[:3], node in intact, not is_low, cost, node == one.leader, node
+            is_kept = bool(moves.removal_obstacle(one.replicas, node, intact, one.damaged))
+            return is_kept, cost[:3], node in intact - one.damaged, not is_low, cost, node == one.leader, node
 
         node = min(unwanted, key=order)
-        if obstacle := moves.removal_obstacle(one.replicas, node, intact):
+        if obstacle := moves.removal_obstacle(one.replicas, node, intact, one.damaged):
             self._wait([one], f"{need}, but {obstacle}")
         else:
             costs.held[node] -= 1

@@ -24,10 +24,12 @@ from tests.simulation.cluster.harness.sim_ranges import SimRanges, write_more
 from tests.simulation.cluster.harness.sim_reshapes import layout
 
 
-def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None) -> None:
+def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None, is_requested: bool = False) -> None:
     """Set the desired layout. With `moving`, that node's move has begun already."""
     member, group = cluster.controller(), group_of(cluster)
     record = desired.placed(member.topics.ranges[group], MoveReplicas("", nodes, "repair", "test"))
+    if is_requested:
+        record = desired.reassigned({group: member.topics.ranges[group]}, {0: nodes})[group]
     if moving is not None:
         record = moves.started(record, moving)
     assert member.node.controller.reconciler.apply(Step("test", {group: record}))
@@ -49,7 +51,7 @@ def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(
     cluster.run_until(lambda: manager.hosted[group].damage)
     cluster.advance(age_ms)
 
-    move_to(cluster, damaged, moving=undamaged if has_begun else None)
+    move_to(cluster, damaged, moving=undamaged if has_begun else None, is_requested=True)
     cluster.advance(2_000)
     assert undamaged in cluster.controller().topics.ranges[group].replicas
     assert "must be repaired" in str(cluster.controller().node.controller.range_changes())
@@ -60,13 +62,28 @@ def test_the_last_undamaged_replica_stays_until_the_other_is_repaired(
 
 
 @pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
+def test_placement_removes_the_damaged_replica_instead_of_waiting_for_its_repair(role: int) -> None:
+    cluster, writer = cluster_with_records(factor=2)
+    group, damaged, undamaged = group_of(cluster), roles(cluster)[role], roles(cluster)[1 - role]
+    member, manager = cluster.controller(), cluster.members[damaged].replica_manager
+    manager.repairs_damage = False
+    manager.hosted[group].mark_damaged(OSError("a bit has flipped"))
+    # Placement has made its choice before a heartbeat reported the damage.
+    record = desired.with_factor(member.topics.ranges[group], 1)
+    record = desired.placed(record, MoveReplicas("", (damaged,), "repair", "test"))
+    assert member.node.controller.reconciler.apply(Step("test", {group: record}))
+    cluster.run_until(lambda: member.topics.ranges[group].replicas == (undamaged,), 10_000)
+    assert_nothing_is_lost(cluster, writer)
+
+
+@pytest.mark.parametrize("role", [0, 1], ids=["leader", "follower"])
 def test_a_move_to_one_replica_survives_the_wipe_of_that_replica(role: int) -> None:
     cluster, writer = cluster_with_records(factor=2)
     group, staying, leaving = group_of(cluster), roles(cluster)[role], roles(cluster)[1 - role]
     cluster.controller().transfer_leadership(leaving)
     cluster.run_until(lambda: cluster.members[leaving].node.controller)
     cluster.cut_power(staying)
-    move_to(cluster, staying, moving=leaving)
+    move_to(cluster, staying, moving=leaving, is_requested=True)
     cluster.replace_disk(staying)
     cluster.run_until(lambda: cluster.members[leaving].topics.ranges[group].replicas == (staying,), 20_000)
     assert_nothing_is_lost(cluster, writer)

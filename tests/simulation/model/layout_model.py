@@ -48,6 +48,7 @@ class Range(NamedTuple):
     damaged: frozenset[int] = frozenset()
     reported_damage: frozenset[int] = frozenset()
     """`damaged` as of the last heartbeats."""
+    is_repairable: bool = True
 
 
 def instructions(record):
@@ -199,7 +200,7 @@ def range_steps(one, down):
         return
     if one.known != current:
         yield "the leader applies the record", {"known": current}
-    for node in one.damaged - down if sources else ():
+    for node in one.damaged - down if sources and one.is_repairable else ():
         yield f"node {node} is repaired", {"damaged": one.damaged - {node}}
     for node in record.holders.intersection(one.members) - one.has_log - down if sources else ():
         yield f"node {node} catches up", {"has_log": one.has_log | {node}}
@@ -240,7 +241,9 @@ class Search:
         # Not shared between searches, which may plant different faults.
         self._range_steps = cache(lambda *arguments: list(range_steps(*arguments)))
         self._without_delay = cache(without_delay)
-        self._view_of = cache(RangeView.of)
+        self._view_of = cache(
+            lambda record, report, damaged: replace(RangeView.of(record, report), damaged=damaged)
+        )
         self._decide = cache(lambda nodes, ranges: decide(nodes, ranges, Policy(max_leader_moves=0), 0))
 
     def run(self) -> int:
@@ -286,7 +289,9 @@ class Search:
 
     def _plan(self, world):
         views = tuple(
-            self._view_of(one.record, one.report) for _, one in world.ranges if not one.record.retired
+            self._view_of(one.record, one.report, one.reported_damage)
+            for _, one in world.ranges
+            if not one.record.retired
         )
         return self._decide(tuple(world.nodes().values()), views)
 
@@ -376,6 +381,13 @@ def damage(world: World) -> Successors:
                     f"{one.record.name}: node {node} is damaged",
                     world.with_range(group, damaged=one.damaged | {node}),
                 )
+
+
+def lasting_damage(world: World) -> Successors:
+    """Like `damage`, but repairs are disabled or lack disk space."""
+    for group, _ in world.ranges:
+        world = world.with_range(group, is_repairable=False)
+    return damage(world)
 
 
 def new_controller(world: World) -> Successors:

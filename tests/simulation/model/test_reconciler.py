@@ -13,6 +13,7 @@ from tests.simulation.model.layout_model import (
     World,
     crash,
     damage,
+    lasting_damage,
     merge,
     new_controller,
     new_range,
@@ -76,6 +77,11 @@ def cases():
 @pytest.mark.parametrize(("change", "faults"), list(cases()))
 def test_every_step_is_safe_and_every_change_ends(change, faults):
     assert explore(*REQUESTS[change], *FAULTS[faults]) > 100
+
+
+@pytest.mark.parametrize(("change", "count"), [("one replica", 1), ("fewer replicas", 2)])
+def test_a_lower_replication_factor_does_not_wait_for_a_repair(change, count):
+    assert explore(*REQUESTS[change], *[lasting_damage] * count) > 100
 
 
 def return_of_a_former_voter():
