@@ -199,23 +199,33 @@ class TaskScope:
 
 
 class Signal:
-    """Wakes tasks that wait for some state to change. A woken task must check the state again."""
+    """Wakes tasks that wait for some state to change. A woken task must check the state again.
+
+    Attributes:
+        waiters: Empty if no task waits. A hot path tests it to save a call.
+    """
 
     def __init__(self) -> None:
-        self._waiters: dict[Future[None], None] = {}
+        self.waiters: dict[Future[None], None] = {}
 
     def wait(self) -> Future[None]:
         """Return a future that the next `notify` completes."""
         future: Future[None] = Future()
-        self._waiters[future] = None
-        future.on_cancel = lambda: self._waiters.pop(future, None)
+        self.waiters[future] = None
+        future.on_cancel = lambda: self.waiters.pop(future, None)
         return future
 
     def notify(self) -> None:
         """Resume the tasks that wait now, in the order in which they began to wait."""
-        for future in list(self._waiters):
-            self._waiters.pop(future, None)  # a nested `notify` may have woken it
+        for future in list(self.waiters):
+            self.waiters.pop(future, None)  # a nested `notify` may have woken it
             future.set_result(None)
+
+    def notify_soon(self, scheduler: Scheduler) -> None:
+        """Like `notify`, but the tasks resume in the next event-loop iteration, outside the caller's work."""
+        for future in self.waiters:
+            scheduler.call_soon(future.set_result, None)
+        self.waiters.clear()
 
 
 def sleep(scheduler: Scheduler, delay_ms: float) -> Future[None]:

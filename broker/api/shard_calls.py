@@ -13,10 +13,11 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from broker.api.waits import pause
+from broker.api.waits import next_change, pause
 from broker.coordinator.manager import LOAD_WAIT_MS, ShardManager
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Call, OpenCalls, Steps
+from broker.replicas.view import RangesView
 from storage.io.clock import Scheduler
 from wire.errors import ErrorCode
 
@@ -42,7 +43,8 @@ def refuse_with(**fields: Any) -> Refuse:
 class ShardCalls:
     """The calls that use the shards of `manager`."""
 
-    def __init__(self, scheduler: Scheduler, manager: ShardManager) -> None:
+    def __init__(self, scheduler: Scheduler, manager: ShardManager, view: RangesView) -> None:
+        self._view = view
         self.manager = manager
         self._scheduler = scheduler
         self._calls: defaultdict[int, OpenCalls] = defaultdict(OpenCalls)
@@ -121,7 +123,7 @@ class ShardCalls:
         manager = self.manager
         deadline_ms = self._scheduler.monotonic_ms() + LOAD_WAIT_MS
         while manager.is_loading and self._scheduler.monotonic_ms() < deadline_ms:
-            yield pause(self._scheduler)
+            yield next_change(self._scheduler, self._view, deadline_ms)
         if manager.is_loading or not manager.all_have_leaders:
             return None
         shards = list(manager)

@@ -10,11 +10,11 @@ from uuid import UUID
 from broker.coordinator.shard import CoordinatorShard
 from broker.net.call import Steps, Wait
 from broker.net.pacing import Step
+from broker.replicas.view import RangesView
 from raftish.tasks import Future
 from storage.io.clock import Scheduler
 from txn.core.journal import STALL_RETRY_MS
 
-RECHECK_MS: Final = 5
 MAX_HELD_MS: Final = 10_000
 """How long a request waits for a split or merge to finish, or for this node to catch up."""
 
@@ -86,9 +86,21 @@ def catch_up_on_topics(node: CoordinatorShard, topics: Iterable[tuple[Any, int]]
 def await_deletions(node: CoordinatorShard) -> Steps[None]:
     """Wait while this node is known to have missed a deletion. A topic's name may belong to a new topic by now."""
     while node.lacks_deletion():
-        yield pause(node.scheduler)
+        yield next_change(node.scheduler, node.cluster)
 
 
-def pause(scheduler: Scheduler, delay_ms: float = STALL_RETRY_MS) -> Wait:
-    """Return a step that resumes a little later."""
-    return partial(scheduler.call_later, delay_ms)
+def next_change(scheduler: Scheduler, view: RangesView, deadline_ms: float | None = None) -> Wait:
+    """Return a step that resumes when `view` may have changed, or when the monotonic clock has passed `deadline_ms`.
+
+    It resumes through `scheduler`, so a handler of a controller or a shard does not outlive its term.
+    """
+    return lambda resume: view.changed(deadline_ms).add_done_callback(lambda _: scheduler.call_soon(resume))
+
+
+def pause(scheduler: Scheduler) -> Wait:
+    """Return a step that resumes a little later. Prefer `next_change`.
+
+    This is the back-off for a store that refuses writes. That has several causes, such as a leadership transfer or
+    too many uncommitted entries, and no event reports that all of them are over.
+    """
+    return partial(scheduler.call_later, STALL_RETRY_MS)

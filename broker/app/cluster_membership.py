@@ -157,6 +157,7 @@ class ClusterMembership:
         log.info("node %d founds a cluster unless one claims it within %d ms", self.node_id, LISTEN_MS)
         await sleep(self._scheduler, LISTEN_MS)
         # Only a member of a cluster sends heartbeats. It will also say what the cluster knows about this node.
+        # No event reports that the heartbeats have stopped.
         while not self.join.is_done and self.directory.recently_seen():
             await sleep(self._scheduler, HEARTBEAT_MS)
         if not self.join.is_done:
@@ -171,6 +172,7 @@ class ClusterMembership:
                 "older copy. Start them, or remove them from --peers if they have never been members",
                 silent,
             )
+        # `NodeChanges` covers liveness only once this node has joined, so check at the rate of the heartbeats.
         while self._silent_unknown_peers():
             await sleep(self._scheduler, HEARTBEAT_MS)
 

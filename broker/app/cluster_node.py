@@ -28,6 +28,7 @@ from broker.metadata.cluster_view import Broker
 from broker.metadata.fatal import Fatal
 from broker.metadata.followed_settings import FollowedSettings
 from broker.metadata.leaders import Leaders
+from broker.metadata.records import RangeRecord
 from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplicas
 from broker.replicas.integrity.rebuild import RebuildDriver
@@ -46,6 +47,7 @@ from raftish.core.messages import Message, PeerPayload
 from raftish.net.datagram import Beat
 from raftish.tasks import TaskScope, sleep
 from storage.io.stall_detector import StallDetector
+from storage.log.replicated.replica import RangeReplica
 from txn import keys
 from txn.store import MetaStore
 
@@ -122,6 +124,7 @@ class ClusterNode:
             self.replica_manager,
             leaders,
             self.metadata.view,
+            self.changes,
         )
         self.leaderships: Leaderships = Leaderships(
             self.host, scheduler, self.replica_manager, self.view, leaders, self.rpc, self.changes
@@ -237,6 +240,12 @@ class ClusterNode:
         self.changes.wake()
         self.leaderships.give_up_ranges()
         self.cleanup.hurry_retention()
+
+    def on_fault(self) -> None:
+        self._maintenance.repair.check_soon()
+
+    def find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+        return self._maintenance.find_gap(record, replica)
 
     def on_open(self, group: int) -> None:
         self.topics.replica_changed(group)

@@ -80,7 +80,6 @@ class Maintenance:
         self.tiering = Tiering(engine, env.remote_workers, scheduler, config, env.new_uuid)
         topics.on_grown = self.tiering.catalog.attach
 
-        replicas.find_gap = self._find_gap
         self.rebuilds = RebuildDriver(
             disk,
             rpc,
@@ -90,10 +89,10 @@ class Maintenance:
             node.membership.directory,
             node.metadata_barrier.catch_up,
         )
-        self._repair = ReplicaRepair(
+        self.repair = ReplicaRepair(
             scheduler, rpc, replicas, node.consensus.metadata, self.rebuilds, node.leaderships.resign
         )
-        self._tasks.spawn(self._repair.watch_metadata(is_enabled=config.repair_damaged_replicas))
+        self._tasks.spawn(self.repair.watch_metadata(is_enabled=config.repair_damaged_replicas))
         if config.scrub_bytes_per_second:
             scrubber = Scrubber(
                 disk,
@@ -121,13 +120,14 @@ class Maintenance:
     def _on_log_start_moved(self, group: int) -> None:
         self.cleanup.changed(group)
 
-    def _find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+    def find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+        """See `ReplicaEvents.find_gap`."""
         if record.holds_shards:
             return find_shard_gap(replica)
         return self.log_starts.find_gap(record, replica)
 
     def close(self) -> None:
-        self._repair.close()
+        self.repair.close()
         self.rebuilds.close()
         self.tiering.close()
         self.cleanup.close()

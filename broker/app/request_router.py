@@ -23,7 +23,7 @@ from broker.api.forwarding import forward
 from broker.api.shard_calls import ShardCalls, ShardKey
 from broker.api.table import API_TABLE, HANDLERS, PERMISSIONS, Api, RunsOn
 from broker.api.transactions import init_producer_id
-from broker.api.waits import MAX_HELD_MS, RECHECK_MS, pause, result_of, wait_if
+from broker.api.waits import MAX_HELD_MS, next_change, result_of, wait_if
 from broker.app.environment import Environment
 from broker.app.transaction_services import TransactionServices
 from broker.config.broker_config import BrokerConfig
@@ -87,7 +87,7 @@ class RequestRouter:
 
     def __init__(self, env: Environment, node: ServingNode) -> None:
         self.scheduler = scheduler = env.scheduler
-        self.shards = ShardCalls(scheduler, node.shards)
+        self.shards = ShardCalls(scheduler, node.shards, node.view)
         self._producer_ids = node.producer_ids
         self.monitor = node.monitor
         self.fetch_sessions = FetchSessionCache(scheduler, node.access.ledger, env.new_uuid)
@@ -157,7 +157,7 @@ class RequestRouter:
                 forward(self._relay, call, request)
                 return
             if not controller.is_active_leader:
-                call.hold()
+                call.hold()  # See `broker.api.waits.pause` for why this is a timer.
                 self.scheduler.call_later(STALL_RETRY_MS, call.release, lambda: handle(node, call, request))
                 return
             if self._begin_confirmation is not None and call.api_key != ApiKey.METADATA:
@@ -201,7 +201,7 @@ class RequestRouter:
                     map(self.cluster.awaits_successor, partitions(request))
                 ):
                     break
-                yield pause(self.scheduler, RECHECK_MS)
+                yield next_change(self.scheduler, self.cluster, deadline_ms)
             handler(node, call, request)
 
         return handle

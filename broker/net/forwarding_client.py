@@ -18,6 +18,7 @@ NO_CONTROLLER_WAIT_S: Final = 0.5
 """How long a request waits while no controller is known."""
 CONNECT_TIMEOUT_S: Final = 2.0
 POLL_S: Final = 0.05
+"""The back-off between connection attempts, and between checks of the route, which a peer's silence can change."""
 MAX_IDLE_TUNNELS: Final = 16
 MAX_ANSWER_BYTES: Final = 256 << 20
 

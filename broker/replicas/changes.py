@@ -18,6 +18,8 @@ WAKE_INTERVAL_MS: Final = 10
 class NodeChanges:
     """Wakes the tasks that wait for a change of the metadata, of a leader or of a local replica.
 
+    A node with peers also wakes them with each of its heartbeats, because no event reports a peer's liveness.
+
     Args:
         reconcile: Runs before the tasks.
 

@@ -47,7 +47,7 @@ PREFERRED_LEADER_TIMEOUTS: Final = 3
 
 
 class ReplicaEvents(Protocol):
-    """How the rest of the node learns about its replicas."""
+    """What the replicas report to the rest of the node, and what they ask of it."""
 
     def on_open(self, group: int) -> None:
         """The replica can serve. Called again after a snapshot has replaced it."""
@@ -73,6 +73,12 @@ class ReplicaEvents(Protocol):
     def while_disk_is_full(self) -> None:
         """See `DiskGuard.while_full`."""
 
+    def on_fault(self) -> None:
+        """A replica may have been added to `ReplicaManager.faulty`."""
+
+    def find_gap(self, record: RangeRecord, replica: RangeReplica) -> str | None:
+        """Describe a replica's oldest records if they are gone although the known log start has not passed them."""
+
 
 class ReplicaOwner(Protocol):
     """What the loader needs from the `ReplicaManager`."""
@@ -82,7 +88,6 @@ class ReplicaOwner(Protocol):
     disk_guard: DiskGuard
     repairs_damage: bool
     max_replicas: int
-    find_gap: Callable[[RangeRecord, RangeReplica], str | None]
 
     def record(self, group: int) -> RangeRecord | None: ...
 
@@ -278,7 +283,7 @@ class ReplicaLoader:
         Only current metadata tells such a replica from one that retention has trimmed. Until then it must not lead,
         vote, serve reads, or be the source of a snapshot or of a child.
         """
-        gap = self._owner.find_gap(hosted.record, replica) if self._is_recorded(hosted) else None
+        gap = self._events.find_gap(hosted.record, replica) if self._is_recorded(hosted) else None
         if gap is None:
             self._join(hosted, replica)
         elif not self._has_caught_up:

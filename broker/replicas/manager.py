@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable
-from typing import Final
 
 from broker.metadata.fatal import Fatal
 from broker.metadata.records import FIRST_GROUP, RangeRecord, directory
@@ -28,20 +27,17 @@ from broker.replicas.raft.metadata_log import reserve_metadata_space
 from broker.replicas.raft.refill import Refills
 from raftish.core.messages import AppendRequest, Message, SnapshotRequest
 from raftish.host.host import Host
-from raftish.tasks import completion
+from raftish.tasks import Signal, completion
 from storage.io.clock import Scheduler
 from storage.io.disk import Disk
 from storage.io.disk_guard import NO_SPACE, DiskGuard
 from storage.log.replicated.log_start import FIRST_RETRY_MS, LAST_RETRY_MS, SegmentDeleter
-from storage.log.replicated.replica import RangeReplica
 from storage.segment.cache import SegmentCache
 from storage.segment.files import delete_files, start_delete_files
 from storage.segment.format import CorruptLog
 from storage.segment.layout import LogConfig
 
 log = logging.getLogger("sealog")
-
-CLEANING_POLL_MS: Final = 100
 
 
 class ReplicaManager:
@@ -87,12 +83,9 @@ class ReplicaManager:
         self.cleaning: int | None = None
         """The group whose cleanup job is running. Its directory must not get other segment files meanwhile, because
         the job would overwrite or remove one that has the name of its own result."""
+        self.cleaning_ended = Signal()
         self.has_started = False
         """Set once the node has caught up and no replica waits to be opened. Later replicas do not clear it."""
-        self.on_fault: Callable[[], None] = lambda: None
-        """Called when a replica may have been added to `faulty`."""
-        self.find_gap: Callable[[RangeRecord, RangeReplica], str | None] = lambda record, replica: None
-        """Describes a replica's oldest records if they are gone although the known log start has not passed them."""
         self.cache = SegmentCache()
         self.changes = RangeChanges()
         host.on_activity = self.changes.note
@@ -196,7 +189,7 @@ class ReplicaManager:
         self.changes.note(group)
         self._events.on_change()
         if group in self.hosted and self.hosted[group].is_faulty:
-            self.on_fault()
+            self._events.on_fault()
 
     @property
     def _may_have_lost_slots(self) -> bool:
@@ -347,7 +340,7 @@ class ReplicaManager:
         """Repeat the creation or opening of a replica after a disk error, as soon as the disk has room."""
         if self._is_closed or hosted.stage is not Stage.FAILED or self._node_id not in hosted.record.holders:
             return
-        if self.disk_guard.is_full:
+        if self.disk_guard.is_full:  # The file system does not report when space is freed.
             self._scheduler.call_later(CREATE_AGAIN_MS, self.create_again, hosted)
             return
         hosted.move(Stage.MAKING)
@@ -456,7 +449,7 @@ class ReplicaManager:
 
         def deleted(error: OSError | None) -> None:
             if self.cleaning == group:
-                self._scheduler.call_later(CLEANING_POLL_MS, deleted, error)
+                self.cleaning_ended.wait().add_done_callback(lambda _: deleted(error))
                 return
             self.deleting.remove(group)
             self._events.on_change()

@@ -23,6 +23,7 @@ from broker.metadata.leaders import Leaders, recorded_epoch
 from broker.metadata.records import overlapping
 from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
+from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplica, Stage
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
@@ -32,6 +33,7 @@ from broker.replicas.sequence_gaps import SequenceGaps
 from broker.replicas.topics import RangeTopics
 from raftish.host.group import Group
 from raftish.host.host import Host
+from raftish.tasks import Future, any_of, sleep
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
 from txn.participant.partition import Partition
@@ -72,7 +74,9 @@ class RangesView:
         replica_manager: ReplicaManager,
         leaders: Leaders,
         metadata: MetaStore,
+        changes: NodeChanges,
     ) -> None:
+        self._changes = changes
         self._metadata = metadata
         self.members = members
         self.node_id = members.node_id
@@ -88,6 +92,13 @@ class RangesView:
         self._default_factor = topics.config.default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
         self.summaries = RangeSummaries(self.summarize, replica_manager.changes.reader())
+
+    def changed(self, deadline_ms: float | None = None) -> Future[None]:
+        """Return a future that completes when the view may have changed, or just after a monotonic `deadline_ms`."""
+        if deadline_ms is None:
+            return self._changes.wait()
+        remaining_ms = max(deadline_ms - self._clock.monotonic_ms(), 0)
+        return any_of(self._changes.wait(), sleep(self._clock, remaining_ms + 1))
 
     def brokers(self) -> Sequence[Broker]:
         """Return the brokers to list to clients. Some may be down."""

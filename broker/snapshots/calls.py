@@ -22,6 +22,7 @@ from wire.errors import ErrorCode, KafkaError
 Q = TypeVar("Q", bound=Request[Any])
 
 STORE_POLL_MS: Final = 10
+"""No event reports that the store accepts writes again."""
 _RETRY: Final = Retry(first_ms=200, max_ms=1_600, max_attempts=5)
 
 

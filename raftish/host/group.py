@@ -21,7 +21,7 @@ from raftish.core.raft import NotLeader, NotNow, Proposed, Raft
 from raftish.core.rebuild import Bounds
 from raftish.host.held_outputs import HeldOutputs, PendingWrite
 from raftish.host.interfaces import Done, GroupLog, HardStates, Machine
-from raftish.tasks import Future, Scheduler
+from raftish.tasks import Future, Scheduler, Signal
 
 LINGER_MS = 100
 """The longest time that the flush of a proposal is deferred."""
@@ -58,7 +58,7 @@ class Group:
         self.failure: Exception | None = None
         self.on_progress: Callable[[], None] | None = None
         """Called after the group has processed its input, when the followers' progress may have changed."""
-        self._waiters: dict[Future[None], None] = {}
+        self._changed = Signal()
         self._host = host
         self._log = log
         self._machine = machine
@@ -87,16 +87,8 @@ class Group:
         return self.raft.leader
 
     def changed(self) -> Future[None]:
-        """Return a future that completes after the group's next output or its failure, outside the host's work."""
-        future: Future[None] = Future()
-        self._waiters[future] = None
-        future.on_cancel = lambda: self._waiters.pop(future, None)
-        return future
-
-    def _wake_waiters(self) -> None:
-        for future in self._waiters:
-            self._host.scheduler.call_soon(future.set_result, None)
-        self._waiters.clear()
+        """Return a future that completes after the group's next output, flush or failure, outside the host's work."""
+        return self._changed.wait()
 
     def propose(self, payloads: Sequence[bytes]) -> Proposed:
         """Append entries to the log, and ask for their flush. The machine learns of them if they are committed.
@@ -153,6 +145,8 @@ class Group:
             return False
         self.raft.persisted_alone(index)
         self._host.on_activity(self.number)
+        if self._changed.waiters:
+            self._changed.notify_soon(self._host.scheduler)
         return True
 
     @property
@@ -307,8 +301,8 @@ class Group:
             result.context(None if result.index is not None else NotLeader(self.raft.leader))
         if self.on_progress is not None:
             self.on_progress()
-        if self._waiters:
-            self._wake_waiters()
+        if self._changed.waiters:
+            self._changed.notify_soon(self._host.scheduler)
         return output
 
     def _write(self, output: Output) -> None:
@@ -401,6 +395,6 @@ class Group:
         for result in barriers:
             self._host.scheduler.call_soon(result.context, GroupFailed(str(error)))
         self._machine.led_by(None, self.raft.term)
-        self._wake_waiters()
+        self._changed.notify_soon(self._host.scheduler)
         if self.on_progress is not None:
             self.on_progress()

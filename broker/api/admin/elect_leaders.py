@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Any, Final
 
-from broker.api.waits import pause
+from broker.api.waits import next_change
 from broker.controller.controller import Controller
 from broker.metadata.cluster_view import NO_NODE
 from broker.net.call import Call, Steps, error_fields, stepwise
@@ -18,7 +18,6 @@ from wire.errors import ErrorCode, KafkaError
 from wire.request_types import ElectLeadersRequest
 
 PREFERRED, UNCLEAN = 0, 1
-POLL_MS: Final = 50
 MAX_WAIT_MS: Final = 15_000
 """Caps the request's timeout."""
 MAX_TRANSFERRING: Final = 256
@@ -121,7 +120,7 @@ def _transfer(node: Controller, transfers: dict[Partition, int], deadline_ms: fl
             yield _PARTITION_COST_US
         if not transfers or node.scheduler.monotonic_ms() >= deadline_ms:
             return
-        yield pause(node.scheduler, POLL_MS)
+        yield next_change(node.scheduler, node.cluster, deadline_ms)
 
 
 def _topic_result(name: str, errors: dict[int, KafkaError | None]) -> Any:

@@ -16,7 +16,7 @@ from broker.api.context import NodeContext
 from broker.api.data import produce_errors, retried_batches
 from broker.api.data.produce_errors import IMPLICIT_ADD_VERSION
 from broker.api.data.produce_response import ProduceState, RangeWrite
-from broker.api.waits import MAX_HELD_MS, RECHECK_MS, pause
+from broker.api.waits import MAX_HELD_MS, next_change, pause
 from broker.net.call import Call, Steps
 from broker.replicas.topics import ReplicatedTopic
 from broker.replicas.transactions.participants import Joins
@@ -99,6 +99,7 @@ def _await_ranges(
     node, meter = state.node, state.call.meter
     view, scheduler = node.cluster, node.scheduler
     while view.is_any_held() and any(map(view.is_held, _partitions(request, find_topic, by_id))):
+        # The transfer ends here before the successor has won. After a pause, the response can usually name it.
         yield pause(scheduler)
     deadline_ms = scheduler.monotonic_ms() + MAX_HELD_MS
     while True:
@@ -107,7 +108,7 @@ def _await_ranges(
             and scheduler.monotonic_ms() <= deadline_ms
             and any(map(view.is_held_for_split_or_merge, _partitions(request, find_topic, by_id)))
         ):
-            yield pause(scheduler, RECHECK_MS)
+            yield next_change(scheduler, view, deadline_ms)
         if state.transactional_id is None:
             return
         joins = Joins(state.transactional_id, state.call.version >= IMPLICIT_ADD_VERSION, state.refused)
@@ -122,7 +123,7 @@ def _await_ranges(
                 node.participants.find_unjoined(topic.partitions, parts, joins)
         if not joins.partitions:
             return
-        yield partial(node.participants.join, joins)
+        yield partial(node.participants.join, joins, deadline_ms)
         if joins.was_sent and not (node.topics.changing or state.refused):
             return
         # A range may have been split or merged while the coordinator was asked.
@@ -132,8 +133,6 @@ def _await_ranges(
         if (joins.is_current() and not is_held) or scheduler.monotonic_ms() > deadline_ms:
             return
         state.refused.clear()
-        if not joins.was_sent:
-            yield pause(scheduler, RECHECK_MS)
 
 
 def _partitions(request: ProduceRequest, find_topic: FindTopic, by_id: bool) -> Iterator[Partition]:

@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from broker.api.context import NodeContext
-from broker.api.waits import pause
+from broker.api.waits import next_change
 from broker.metadata.cluster_view import GROUP, NO_NODE, TRANSACTION, on_listener
 from broker.net.call import Call, Steps, stepwise
 from wire.errors import ErrorCode
@@ -22,7 +22,6 @@ from wire.request_types import FindCoordinatorRequest
 BATCHED_VERSION: Final = 4
 WAIT_MS: Final = 2_500
 """Long enough for an election."""
-RECHECK_MS: Final = 10
 
 
 @stepwise
@@ -38,7 +37,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
         if is_overdue:
             call.disconnect("no leader of the coordinator shard is known")
             return
-        yield pause(node.scheduler, RECHECK_MS)
+        yield next_change(node.scheduler, view, deadline_ms)
     brokers = {broker.id: broker for broker in on_listener(view.brokers(), call.caller.listener)}
 
     def find(key: str) -> dict[str, Any]:

@@ -64,7 +64,7 @@ def _evict(node: NodeContext, call: Call, request: tenants.Evict) -> Steps[tenan
             return KafkaError(
                 ErrorCode.not_controller, f"node {node.config.node_id} lags behind the controller"
             )
-        yield pause(node.scheduler)
+        yield pause(node.scheduler)  # `next_change` does not cover the records of tenants.
     ended = Counter({"connection": node.tenants.disconnect(owner, "evicted by an administrator")})
     ended["fetch session"] = node.fetch_sessions.evict(owner)
     shards = yield from node.shards.enter_all(call)

@@ -31,7 +31,7 @@ from storage.io.disk import Disk
 log = logging.getLogger("sealog")
 
 PASS_INTERVAL_MS: Final = 200
-FLUSH_POLL_MS: Final = 5
+"""A rebuild waits for the states of other nodes, which it learns only by asking again."""
 CATCH_UP_TIMEOUT_MS: Final = 2_000
 GROUPS_PER_REQUEST: Final = 500
 REPORT_REPAIR_MS: Final = 24 * 3_600_000
@@ -330,7 +330,7 @@ class RebuildDriver:
         # The answer must cover all that the peer may have acknowledged, yet name no entry that a power cut can undo.
         for group, index in led:
             while group.failure is None and group.raft.is_leader and group.raft.log.durable_index < index:
-                await sleep(self._host.scheduler, FLUSH_POLL_MS)
+                await group.changed()
         states = tuple(self._state_of(number) for number in request.groups)
         nodes = {node for state in states for voters in state.configurations for node in voters}
         respond(ReplicaStatesResponse(states, self._peers.addresses_of(nodes)))

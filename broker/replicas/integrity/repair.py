@@ -28,7 +28,7 @@ from storage.segment.format import CorruptLog
 log = logging.getLogger("sealog")
 
 CHECK_INTERVAL_MS: Final = 500
-POLL_MS: Final = 20
+"""A repair waits for free disk space and for the states of other nodes. No event reports either."""
 RETRY_MS: Final = 1_000
 _SHORTAGES: Final = NO_SPACE | {errno.EMFILE, errno.ENFILE, errno.ENOMEM}
 
@@ -56,8 +56,11 @@ class ReplicaRepair:
         self._rebuilds = rebuilds
         self._transfer_leadership = transfer_leadership
         self._checks = Paced(scheduler, CHECK_INTERVAL_MS, self._check)
-        replica_manager.on_fault = self._checks.wake
         rpc.on(MetadataSnapshotWanted, self._on_snapshot_wanted)
+
+    def check_soon(self) -> None:
+        """Look for replicas that have failed or are damaged."""
+        self._checks.wake()
 
     def close(self) -> None:
         self._checks.close()
@@ -92,7 +95,7 @@ class ReplicaRepair:
 
     async def _take_offline(self, hosted: HostedReplica) -> None:
         while self._manager.cleaning == hosted.number:
-            await sleep(self._scheduler, POLL_MS)
+            await self._manager.cleaning_ended.wait()
         self._manager.take_offline(hosted)
 
     async def _reopen(self, hosted: HostedReplica) -> None:

@@ -270,6 +270,7 @@ class ReplicaCleanup:
                         one.size_bytes,
                     )
         manager.cleaning = None
+        manager.cleaning_ended.notify_soon(self._scheduler)
         self.changed(log.hosted.number)
         self._scheduler.call_soon(self.start_next_job)
 

@@ -33,6 +33,7 @@ from wire.errors import ErrorCode, KafkaError
 log = logging.getLogger("sealog")
 
 RESEND_MS: Final = 300
+"""The message to the controller may be lost. The watch on the metadata, not this timer, completes a request."""
 TIMEOUT_MS: Final = 10_000
 """How long a request waits. It may still take effect after the timeout."""
 

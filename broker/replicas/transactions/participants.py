@@ -204,16 +204,17 @@ class RangeParticipants:
             else:
                 joins.partitions[partition.log] = partition, [index]
 
-    def join(self, joins: Joins, done: Callable[[], None]) -> None:
+    def join(self, joins: Joins, deadline_ms: int, done: Callable[[], None]) -> None:
         """Send the Joins, and call `done` in a later event-loop iteration, when all have a response.
 
-        If a range's leadership is too new or has ended, `Joins.was_sent` stays false. Route the request again then.
+        If a range's leadership is too new or has ended, `Joins.was_sent` stays false, and `done` is called at the
+        next change of the view or after `deadline_ms`. Route the request again then.
         """
         targets = []
         for log, (first, indexes) in joins.partitions.items():
             participant = self._by_log.get(log) or self.of(first)
             if participant is None:
-                self._scheduler.call_soon(done)
+                self._view.changed(deadline_ms).add_done_callback(lambda _: done())
                 return
             targets.append((participant, first.topic, indexes))
         assert joins.producer is not None

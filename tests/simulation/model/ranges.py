@@ -294,7 +294,7 @@ class RangeLeader(Leader):
         else:
             unjoined = {self.replica: (partition, [partition.index])}
             joins = Joins(message.transactional_id, message.v2, {}, message.producer, unjoined)
-            self._node.participants.join(joins, partial(self._write, envelope, partition, joins.refused))
+            self._node.participants.join(joins, 0, partial(self._write, envelope, partition, joins.refused))
 
     def _write(self, envelope: Envelope, partition: Partition, refused: dict) -> None:
         request = envelope.message

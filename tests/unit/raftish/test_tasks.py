@@ -245,4 +245,4 @@ def test_any_of_leaves_no_waiter_behind(is_cancelled):
         first.cancel()
     one.notify()
     assert (first.is_done, first.is_cancelled) == (True, is_cancelled)
-    assert not other._waiters
+    assert not other.waiters

@@ -404,3 +404,14 @@ def test_pending_reads_fail_when_the_group_stops():
     leader.fail(OSError("the disk is gone"))
     cluster.scheduler.advance(1)
     assert [type(outcome) for outcome in outcomes] == [GroupFailed]
+
+
+def test_a_sole_voter_reports_its_flush_as_a_change_although_it_has_no_output():
+    cluster = Cluster(nodes=1, groups=1).elect()
+    group = cluster.leader(0)
+    changed = group.changed()
+    assert group.append_alone(1)
+    assert group.commit_alone(group.next_index - 1)
+    assert not changed.is_done
+    cluster.scheduler.advance(1)
+    assert changed.is_done
