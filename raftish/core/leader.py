@@ -270,7 +270,10 @@ class Leadership:
             self._spared = self.progress.keys() - answered
 
     def _include_spared(self) -> None:
-        """Ask all followers again, because one of the others may have failed or slowed down."""
+        """Send barrier rounds to all followers again, and start a new round if a barrier is pending.
+
+        A follower in the majority that answered first may have failed or slowed down since.
+        """
         if self._spared:
             self._spared.clear()
             self._barrier_round_wanted |= bool(self.barriers)

@@ -37,14 +37,17 @@ class Bounds(NamedTuple):
 
 
 def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collection[int]]) -> Bounds | None:
-    """Combine the states of all other members. Return None if committed entries may have no copy left.
-
-    A majority of answers is not enough: the one node that is missing may be a candidate that holds a forgotten vote,
-    or a leader that has counted a forgotten acknowledgement. A replica that has kept its term and vote needs only the
-    state of a leader of that term or a later one, whose log has all that can ever be committed with its help.
+    """Return the highest term, loss term and last entry of `peers`, which a rebuilding replica must reach.
 
     Args:
+        peers: The states of all other members. A majority is not enough: a missing node may be a candidate that holds
+            a forgotten vote, or a leader that has counted a forgotten acknowledgement. Members may be missing only if
+            the replica has kept its term and vote, and `peers` includes a leader of that term or a later one. That
+            leader has every entry that the replica's earlier acknowledgements can commit.
         configurations: The voters of each configuration that may be in effect.
+
+    Returns:
+        None if fewer than half of a configuration's voters have a log, so a committed entry may have no copy left.
     """
     logs = {node: state.last_entry for node, state in peers.items() if state.last_entry is not None}
     if any(2 * len(logs.keys() & set(voters)) < len(voters) for voters in configurations):

@@ -34,6 +34,8 @@ PASS_INTERVAL_MS: Final = 200
 """A rebuild waits for the states of other nodes, which it learns only by asking again."""
 CATCH_UP_TIMEOUT_MS: Final = 2_000
 GROUPS_PER_REQUEST: Final = 500
+MEASURE_AGAIN_MS: Final = 60_000
+"""Retention may shrink a replica whose repair waits for disk space. Measuring it opens all its files."""
 REPORT_REPAIR_MS: Final = 24 * 3_600_000
 """A repair can be over between two scrapes, so it is reported for this long afterwards."""
 _RETRY: Final = Retry(first_ms=200, max_ms=800, max_attempts=3)
@@ -68,7 +70,8 @@ class RebuildDriver:
         self._peers = peers
         self._catch_up = catch_up
         self._without_source: set[int] = set()
-        self._without_room: set[int] = set()
+        self._without_room: dict[int, tuple[int, int]] = {}
+        """By Raft group, the bytes that `reserve_room` has refused, and when to measure the replica again."""
         self._copy_bytes: dict[int, int] = {}
         """By Raft group, the disk space that `reserve_room` has granted."""
         self._silent: set[int] = set()
@@ -264,15 +267,20 @@ class RebuildDriver:
             for other, size_bytes in self._copy_bytes.items()
             if other != number and other in replicas and (other in self.groups or replicas[other].repair)
         }
+        room_bytes = self._manager.disk_guard.room()[0] - sum(self._copy_bytes.values())
+        now_ms = self._host.scheduler.monotonic_ms()
+        refused_bytes, measure_at_ms = self._without_room.get(number, (0, now_ms))
+        if refused_bytes > room_bytes and now_ms < measure_at_ms:
+            return False
         size_bytes = directory_bytes(self._disk, directory(number))
-        if size_bytes + sum(self._copy_bytes.values()) > self._manager.disk_guard.room()[0]:
+        if size_bytes > room_bytes:
             if number not in self._without_room:
-                self._without_room.add(number)
                 log.error(
                     "The repair of range %s waits for %d bytes of free disk space", hosted.name, size_bytes
                 )
+            self._without_room[number] = size_bytes, now_ms + MEASURE_AGAIN_MS
             return False
-        self._without_room.discard(number)
+        self._without_room.pop(number, None)
         self._copy_bytes[number] = size_bytes
         return True
 

@@ -15,7 +15,10 @@ DAMAGED: Final = "damaged"
 
 
 def directory_bytes(disk: Disk, directory: str) -> int:
-    """Return the size of the files in `directory`. Those that cannot be opened must not prevent their own repair."""
+    """Return the total size of the files in `directory`. Blocks.
+
+    A file that cannot be opened counts as empty, because raising the error would prevent the repair of that file.
+    """
     total = 0
     with suppress(OSError):
         for name in disk.list(directory):

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import errno
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import pytest
 
 from broker.coordinator.trimming import Trimmer
 from broker.metadata.fatal import Fatal
 from broker.monitoring.problems import Kind
+from broker.replicas.integrity import rebuild
 from broker.replicas.raft.metadata_barrier import MetadataBarrier
-from raftish.core.messages import AppendRequest
+from raftish.core.messages import AppendRequest, VoteResponse
 from raftish.tasks import Task
 from tests.simulation.cleanup.world import World
 from tests.simulation.cluster.harness.sim_ranges import (
@@ -306,12 +308,49 @@ def test_a_repair_waits_until_the_disk_has_room_for_a_second_copy(caplog: pytest
     world = cluster()
     node = (world.leaders("t")[0] + 1) % 3
     hosted = replica_of(world, node)
-    with patch.object(world.node(node).replica_manager.disk_guard, "room", lambda: (1_000, False)):
+    with (
+        patch.object(world.node(node).replica_manager.disk_guard, "room", lambda: (1_000, False)),
+        patch.object(rebuild, "directory_bytes", wraps=rebuild.directory_bytes) as measure,
+    ):
         hosted.mark_damaged(OSError("a bit has flipped"))
         world.advance(3_000)
         assert hosted.damage is not None
         assert not hosted.has_failed
+    assert measure.call_count == 1
     assert caplog.text.count("bytes of free disk space") == 1
+    assert_repaired(world, RECORDS)
+
+
+def test_a_damaged_leader_votes_for_its_successor_before_it_goes_offline() -> None:
+    world = cluster()
+    leader = world.leaders("t")[0]
+    hosted, sent = replica_of(world, leader), []
+    world.cluster.lost = lambda source, number, message: (
+        (source, number) == (leader, hosted.number) and sent.append(message)
+    )
+    hosted.mark_damaged(OSError("a bit has flipped"))
+    world.cluster.run_until(lambda: hosted.range is None)
+    assert any(isinstance(message, VoteResponse) and message.granted for message in sent)
+    assert_repaired(world, RECORDS)
+
+
+def test_a_replica_whose_repair_is_called_off_rejoins_although_its_first_reopen_fails() -> None:
+    """A peer fails just as the replica goes offline, so the Raft group has no majority without the replica."""
+    world = cluster()
+    leader = world.leaders("t")[0]
+    node, down = (leader + 1) % 3, (leader + 2) % 3
+    hosted, manager = replica_of(world, node), world.node(node).replica_manager
+    outcomes = [OSError(errno.EMFILE, "too many open files"), DEFAULT]
+    with patch.object(
+        manager._loader, "reopen", wraps=manager._loader.reopen, side_effect=outcomes
+    ) as reopen:
+        hosted.mark_damaged(OSError("a bit has flipped"))
+        world.cluster.run_until(lambda: hosted.range is None)
+        world.cluster.cut_power(down)
+        world.cluster.run_until(lambda: hosted.range is not None, max_ms=10_000)
+    assert reopen.call_count == 2
+    world.cluster.start(down)
+    world.advance(1_000)
     assert_repaired(world, RECORDS)
 
 
