@@ -36,6 +36,7 @@ public final class Load {
             Map.entry("produce", Produce::run),
             Map.entry("consume", Consume::run),
             Map.entry("share", Share::run),
+            Map.entry("queue_worker", QueueWorker::run),
             Map.entry("first", First::run));
 
     public static void main(String[] args) throws IOException {

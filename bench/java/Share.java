@@ -40,11 +40,17 @@ final class Share {
         joined = new CyclicBarrier(request.get("consumers").asInt());
     }
 
-    static void run(JsonNode request, ObjectNode answer) throws Exception {
+    /** Creates the share group at the start of partition 0, and returns that partition. */
+    static TopicPartition createGroup(JsonNode request) throws Exception {
         try (Admin admin = Admin.create(Load.base(request))) {
             TopicPartition partition = new TopicPartition(request.get("topic").asText(), 0);
             admin.alterShareGroupOffsets(request.get("group").asText(), Map.of(partition, 0L)).all().get();
+            return partition;
         }
+    }
+
+    static void run(JsonNode request, ObjectNode answer) throws Exception {
+        createGroup(request);
         Callable<Void> consume = new Share(request, answer)::consume;
         ExecutorService threads = Executors.newCachedThreadPool();
         List<Callable<Void>> consumers = Collections.nCopies(request.get("consumers").asInt(), consume);
