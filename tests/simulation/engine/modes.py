@@ -102,9 +102,10 @@ def draw_long(seed: int, nodes: int) -> Plan:
 
 
 def draw_queues(seed: int, nodes: int) -> Plan:
-    """Return a plan with the faults and operators of `safety`, whose clients use two share groups on one topic."""
+    """Return a plan with the faults of `safety` or `liveness`, whose clients use two share groups on one topic."""
     rng = random.Random(f"{seed}/queues")
-    plan = draw_for(seed, nodes)
+    has_lasting_faults = nodes > 1 and seed % 3 == 2
+    plan = (draw_liveness if has_lasting_faults else draw_for)(seed, nodes)
     actors = [
         ActorSpec("writer", "source", {"topic": "in", **draw_producer(rng), "every_ms": 80}),
         ActorSpec("layout", "layout", {"topics": ["in", "out"], "every_ms": rng.choice((200, 1_000))}),
