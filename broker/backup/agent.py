@@ -15,7 +15,14 @@ from broker.backup.operations import Operation
 from broker.coordinator.shard import CoordinatorShard
 from broker.groups import group_views
 from broker.groups.pending_offsets import Offset, PartitionId
-from broker.peers.backups import CopyRangeRequest, FillRangeRequest, RangeCopied, RestoreShardRequest, Working
+from broker.peers.backups import (
+    CopyRangeRequest,
+    FillRangeRequest,
+    RangeCopied,
+    RangeFilled,
+    RestoreShardRequest,
+    Working,
+)
 from broker.peers.transactions import Ack
 from broker.queues.share_partition import SharePartition, State
 from broker.replicas.manager import ReplicaManager
@@ -46,7 +53,7 @@ class BackupAgent:
         self._new_uuid = new_uuid
         self._watches = Watches(scheduler, node, new_uuid)
         self._copies: dict[WatchedRange, Operation[Working, RangeCopied]] = {}
-        self._fills: dict[int, Operation[Working, Ack]] = {}
+        self._fills: dict[int, Operation[Working, RangeFilled]] = {}
         """By Raft group, until the controller has polled the result."""
         serve(node.rpc, node.tasks, CopyRangeRequest, self._copy)
         serve(node.rpc, node.tasks, FillRangeRequest, self._fill)
@@ -76,7 +83,7 @@ class BackupAgent:
             copy.check_open()  # A closed replica never calls the copy back.
         return await operation.poll()
 
-    async def _fill(self, request: FillRangeRequest) -> Working | Ack:
+    async def _fill(self, request: FillRangeRequest) -> Working | RangeFilled:
         node, group = self._node, request.group
         operation = self._fills.get(group)
         if operation is None:

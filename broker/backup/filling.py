@@ -10,8 +10,7 @@ from dataclasses import replace
 from typing import Final
 
 from broker.backup.operations import StoreJobs
-from broker.peers.backups import FillRangeRequest, Working
-from broker.peers.transactions import Ack
+from broker.peers.backups import FillRangeRequest, RangeFilled, Working
 from broker.replicas.retention.cleanup_log import ReplicaLog
 from broker.snapshots.calls import unavailable
 from broker.tiering import planning
@@ -45,7 +44,7 @@ class RangeFill:
             number: span for number, span in self._source.spans.items() if number in log.partition_numbers()
         }
 
-    async def run(self, report: Callable[[Working], None]) -> Ack:
+    async def run(self, report: Callable[[Working], None]) -> RangeFilled:
         """Return when all records are committed. Raises KafkaError."""
         for backup in await self._store.read(replay.ranges_of, self._source):
             excluded = {one.partition: one.excluded for one in backup.partitions}
@@ -65,7 +64,7 @@ class RangeFill:
             await self._append(number, replay.empty_batches(self._end(number), end))
         if any(self._log.partition(number).high_watermark < end for number, (_, end) in self._spans.items()):
             raise self._interrupted()
-        return Ack()
+        return RangeFilled({number: self._end(number) for number in self._spans})
 
     def _end(self, number: int) -> int:
         return self._log.partition(number).end_offset

@@ -7,6 +7,7 @@ has beyond that. See docs/operations/backup.md, "Rebuild a lost range".
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from functools import partial
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -110,8 +111,6 @@ class LostRanges:
                 yield from self._replacer.replacement_ops(group, one, base_terms[group], starts)
             yield Put(keys.log_starts(topic.name), self._log_starts() | starts)
             kept = {name: value for name, value in record.value.items() if name != SOURCE_FIELD}
-            ends = {index: end for index, (_, end) in local.items()}
-            kept = with_truncation(kept, max(base_terms.values()), ends)
             yield Put(keys.topic(topic.name), kept | {RESTORING_FIELD: indexes})
             if current is not None:
                 yield remote_records.after_rebuild(current).put()
@@ -120,13 +119,23 @@ class LostRanges:
             if lost:
                 await term.commit(ops)
             targets = [Target(topic.name, replace(backed_up, spans=local), topic.id)]
-            await fill(term, targets, report, is_own=True)
+            ends = await fill(term, targets, report, is_own=True)
+            await term.commit(partial(self._truncation_ops, targets[0], ends[topic.name]))
             await open_to_clients(term, targets)
         return Response(
             backups=(source.backup.info,) if source.backup is not None else (),
             topics=(Target(topic.name, replace(blank, spans=whole)).describe(dry_run=self._request.dry_run),),
             notices=tuple(self._notices),
         )
+
+    def _truncation_ops(self, target: Target, ends: Mapping[int, int]) -> Iterator[Op]:
+        """Tell queues where the logs end. Only the fill knows that, because attempts may use different backups."""
+        term, key = self._term, keys.topic(target.name)
+        topic, record = target.topic(term), term.store.get(key)
+        ranges = (term.topics.ranges[group] for group, _ in topic.groups)
+        base_term = max(one.base_term for one in ranges if ends.keys() & range(one.first, one.last + 1))
+        if record is not None and record.value["id"] == topic.id.bytes:
+            yield Put(key, with_truncation(record.value, base_term, ends))
 
     def _log_starts(self) -> dict[int, int]:
         record = self._term.store.get(keys.log_starts(self._topic.name))

@@ -298,8 +298,15 @@ class Restoration:
             await with_retries(term, partial(send, request), STALLED_MS)
 
 
-async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, is_own: bool) -> None:
-    """Have the range leaders append the targets' records. Raises KafkaError."""
+async def fill(
+    term: ControllerTerm, targets: list[Target], report: Report, *, is_own: bool
+) -> dict[str, dict[int, int]]:
+    """Have the range leaders append the targets' records, and return the end offsets by topic and partition.
+
+    Raises:
+        KafkaError: A leader or the store has failed for too long.
+    """
+    ends = {one.name: {index: end for index, (_, end) in one.source.spans.items()} for one in targets}
     total = sum(offset_count(one.source.spans) for one in targets)
     done: dict[tuple[str, int], int] = {}
     ranges = iter([(one, first, last) for one in targets for first, last in one.topic(term).spans])
@@ -320,7 +327,10 @@ async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, i
             response = await term.ask(term.leader(group), request)
         done[target.name, first] = response.done if isinstance(response, Working) else offset_count(spans)
         report(Progress("restoring records", min(sum(done.values()), total), total))
-        return first if isinstance(response, Working) else last + 1
+        if isinstance(response, Working):
+            return first
+        ends[target.name].update(response.ends)
+        return last + 1
 
     async def work() -> None:
         for target, first, last in ranges:
@@ -330,6 +340,7 @@ async def fill(term: ControllerTerm, targets: list[Target], report: Report, *, i
                 )
 
     await gather(work() for _ in range(CONCURRENT_RANGES))
+    return ends
 
 
 async def open_to_clients(term: ControllerTerm, targets: list[Target]) -> None:

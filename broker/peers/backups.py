@@ -37,7 +37,12 @@ class CopyRangeRequest(Request[Working | RangeCopied | Refused], frozen=True, ta
     """The keys of the topic's earlier `RangeBackup`s whose objects may be reused."""
 
 
-class FillRangeRequest(Request[Working | Ack | Refused], frozen=True, tag=143):
+class RangeFilled(PeerMessage, frozen=True, tag=145):
+    ends: dict[int, int]
+    """By partition. An end lies beyond that of the source if an earlier attempt had a newer source."""
+
+
+class FillRangeRequest(Request[Working | RangeFilled | Refused], frozen=True, tag=143):
     """To a range's leader: append what your partitions lack of `source`."""
 
     group: int

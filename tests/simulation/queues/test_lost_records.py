@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import pytest
+
+from broker.backup import lost_ranges
 from tests.simulation.backup.site import Site
 from tests.simulation.cluster.harness.sim_recovery import go_on_alone
 from tests.simulation.queues.scene import OK, Consumer, Scene, Worker
 from tests.support.raw.share import ACCEPT
 from tests.support.sim.deployment import Deployment
+from wire.errors import ErrorCode, KafkaError
 
 
 def accept_all(scene: Scene) -> dict[int, int]:
@@ -41,6 +45,34 @@ def test_after_a_lost_range_is_rebuilt() -> None:
     assert scene.reset(5) is OK
     site.restart()
     assert scene.progress() == (5, 1)
+
+
+@pytest.mark.parametrize(("failed_step", "end"), [("fill", 2), ("open_to_clients", 4)])
+def test_after_a_rebuild_is_resumed_from_an_older_backup(
+    failed_step: str, end: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site(3, repair_damaged_replicas=True)
+    site.create("t", assignment=[[2], [1]])
+    scene = Scene(site)
+    scene.put(2)
+    older = site.back_up()
+    scene.put(2)
+    site.back_up()
+    assert list(accept_all(scene)) == [0, 1, 2, 3]
+    site.cluster.replace_disk(2)
+    site.until(lambda: "replica_lost" in site.problems() and -1 in site.leaders("t"))
+
+    async def fail(*_: object, **__: object) -> None:
+        raise KafkaError(ErrorCode.kafka_storage_error, "the store failed")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lost_ranges, failed_step, fail)
+        site.sealog("restore", "--yes", "--lost-ranges", "t", exit_code=1)
+    scene.advance(3_000)  # The replacement range elects a leader.
+    site.sealog("restore", "--yes", "--lost-ranges", "t", "--backup", older["id"])
+    scene.advance(200)
+    scene.put(3)
+    assert accept_all(scene) == dict.fromkeys(range(end, end + 3), 1)
 
 
 def test_after_an_unsafe_recovery() -> None:
