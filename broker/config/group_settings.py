@@ -27,8 +27,12 @@ RENEW_ENABLE: Final = "share.renew.acknowledge.enable"
 EXACTLY_ONCE: Final = "share.exactly.once.enable"
 DEAD_LETTER_TOPIC: Final = "errors.deadletterqueue.topic.name"
 COPY_RECORDS: Final = "errors.deadletterqueue.copy.record.enable"
-DEAD_LETTER_AUTHOR: Final = "dead-letter-author"
-"""Stored with a group's settings, as "HOST OWNER": the client that last set one of the two above. Not a setting."""
+TOPIC_AUTHOR: Final = "dead-letter-topic-author"
+"""The client that last set `DEAD_LETTER_TOPIC`."""
+LAST_AUTHOR: Final = "dead-letter-last-author"
+"""The client that last set `DEAD_LETTER_TOPIC` or `COPY_RECORDS`."""
+AUTHORS: Final = {TOPIC_AUTHOR: {DEAD_LETTER_TOPIC}, LAST_AUTHOR: {DEAD_LETTER_TOPIC, COPY_RECORDS}}
+"""These are stored with a group's settings, as "HOST OWNER", but clients can neither see nor set them."""
 DEAD_LETTER_ID_SUFFIX: Final = "#sealog-dead-letters"
 """Follows the group id in the transactional id that writes a group's dead letters. Clients may not use it."""
 
@@ -163,20 +167,21 @@ def validate(values: Mapping[str, str | None], config: BrokerConfig) -> dict[str
     return checked
 
 
-def with_author(
+def with_authors(
     values: dict[str, str], stored: Mapping[str, str], named: Collection[str], owner: str, host: str
 ) -> dict[str, str]:
-    """Add `DEAD_LETTER_AUTHOR` to a group's new settings, after a request of `owner` with the settings `named`."""
+    """Add the `AUTHORS` to a group's new settings, after a request of `owner` with the settings `named`."""
     if DEAD_LETTER_TOPIC not in values and COPY_RECORDS not in values:
         return values
-    if DEAD_LETTER_TOPIC not in named and COPY_RECORDS not in named:
-        owner, host = author_of(stored)
-    return values | {DEAD_LETTER_AUTHOR: f"{host} {owner}"}
+    return values | {
+        author: stored.get(author, "") if settings.isdisjoint(named) else f"{host} {owner}"
+        for author, settings in AUTHORS.items()
+    }
 
 
-def author_of(stored: Mapping[str, str]) -> tuple[str, str]:
-    """Return the `Caller.owner` and the address of the client on whose behalf a group's dead letters are written."""
-    host, _, owner = stored.get(DEAD_LETTER_AUTHOR, "").partition(" ")
+def author_of(stored: Mapping[str, str], author: str) -> tuple[str, str]:
+    """Return the `Caller.owner` and the address of one of the `AUTHORS`."""
+    host, _, owner = stored.get(author, "").partition(" ")
     return owner, host
 
 

@@ -12,7 +12,13 @@ from itertools import islice
 from typing import Final
 
 from broker.config import topic_settings
-from broker.config.group_settings import DEAD_LETTER_ID_SUFFIX, DEAD_LETTER_TOPIC, author_of
+from broker.config.group_settings import (
+    AUTHORS,
+    DEAD_LETTER_ID_SUFFIX,
+    DEAD_LETTER_TOPIC,
+    TOPIC_AUTHOR,
+    author_of,
+)
 from broker.coordinator.offset_participant import OffsetParticipant
 from broker.coordinator.services import NodeServices
 from broker.coordinator.sink_offsets import result_future
@@ -112,10 +118,11 @@ class DeadLetters:
         settings, name = services.settings.share(group_id), group_id + DEAD_LETTER_ID_SUFFIX
         topic = None
         if settings.dead_letter_topic:
-            author, host = author_of(services.settings.groups[group_id])
+            stored = services.settings.groups[group_id]
             if settings.copies_records:
-                self._check_may_copy(queue, author, host)
-            topic = await self._topic(settings.dead_letter_topic, author)
+                for author in AUTHORS:
+                    self._check_may_copy(queue, *author_of(stored, author))
+            topic = await self._topic(settings.dead_letter_topic, author_of(stored, TOPIC_AUTHOR)[0])
         # This also ends the transaction of a failed attempt or of an earlier leader (T7).
         timeout_ms = min(TIMEOUT_MS, coordinator.ids.max_timeout_ms)
         identity: Identity = await result_future(

@@ -69,9 +69,9 @@ def _group_resource(node: Controller, group_id: str, named: list[str], caller: C
 
     def check(values: Mapping[str, str | None]) -> dict[str, str]:
         checked = group_settings.validate(values, node.config)
-        return group_settings.with_author(checked, stored, named, caller.owner, caller.host)
+        return group_settings.with_authors(checked, stored, named, caller.owner, caller.host)
 
-    settings = {name: text for name, text in stored.items() if name != group_settings.DEAD_LETTER_AUTHOR}
+    settings = {name: text for name, text in stored.items() if name not in group_settings.AUTHORS}
     return Resource(settings, _no_list, check, partial(node.configure_group, group_id, caller.owner))
 
 

@@ -77,7 +77,12 @@ def test_records_are_copied_only_for_a_user_who_may_read_them(world, changed, re
     own = {changed: settings.pop(changed)}
     for user, values in ("admin", settings), ("mallory", own), ("admin", {LOCK_DURATION: 9_000}):
         assert not configure(world, user, values)
-    assert configure(world, "mallory", {"dead-letter-author": " User:admin"}) is ErrorCode.invalid_config
+    if changed == DEAD_LETTER_TOPIC:
+        # Turning copies on does not approve a topic that another user chose.
+        assert not configure(world, "admin", {COPY_RECORDS: "true"})
+    assert (
+        configure(world, "mallory", {"dead-letter-topic-author": " User:admin"}) is ErrorCode.invalid_config
+    )
     worker, letters = world.client(), world.node.topics.get("dlq.own").partitions[0]
     fetch(world, worker, 0, {})
     fetch(world, worker, 1, {0: REJECT})
