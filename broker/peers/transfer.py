@@ -62,7 +62,7 @@ class MetadataSnapshotWanted(PeerMessage, frozen=True, tag=51):
 
 
 class ReplicaState(Struct, frozen=True, array_like=True):
-    """One node's replica of a Raft group. The first three fields are those of `raftish.core.rebuild.PeerState`."""
+    """One node's replica of a Raft group. See also `raftish.core.rebuild.PeerState`."""
 
     term: NonNegative
     loss_term: NonNegative
@@ -74,6 +74,7 @@ class ReplicaState(Struct, frozen=True, array_like=True):
     """The replica is the leader of `term`, and `last_entry` is of that term."""
     commit: NonNegative = 0
     """The replica's commit index."""
+    may_be_voter: bool = True
 
 
 class ReplicaStatesResponse(PeerMessage, frozen=True, tag=50):

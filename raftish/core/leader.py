@@ -182,9 +182,12 @@ class Leadership:
         """Advance the commit index if a majority allows it."""
         matches = {node: progress.match for node, progress in self.progress.items()}
         matches[self._id] = self._own_match()
-        index = self._raft.memberships.current.majority_of(matches, 0)
+        memberships = self._raft.memberships
+        index = memberships.current.majority_of(matches, 0)
         if index <= self._raft.commit or not self._may_count(index):
             return
+        if index < memberships.index and memberships.current.voters > memberships.committed(index).voters:
+            return  # The majority may include a new voter that still takes itself for a learner. See `bounds_from`.
         self._raft.commit_to(index)
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]

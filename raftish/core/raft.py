@@ -478,15 +478,23 @@ class Raft:
         self._move(Role.FOLLOWER)
         self.leader = leader
 
+    @property
+    def may_be_voter(self) -> bool:
+        """Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2)."""
+        return self.node_id in self.membership.voters | self.memberships.committed(self.commit).voters
+
     def _is_electable(self) -> bool:
         """Whether this node may be elected."""
         if self.outbox.hard_state.rebuilding or not (self.may_lead_alone or self._other_voters()):
             return False
         if self.required_peers not in (None, self.membership.voters - {self.node_id}):
             return False
-        # Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2).
-        is_voter = self.node_id in self.membership.voters | self.memberships.committed(self.commit).voters
-        return self.may_campaign and is_voter and self.following.restoring is None and not self._abstains()
+        return (
+            self.may_campaign
+            and self.may_be_voter
+            and self.following.restoring is None
+            and not self._abstains()
+        )
 
     def _must_wake_voters(self) -> bool:
         """A former leader that may not campaign must still tell its quiescent followers that they have no leader."""

@@ -26,6 +26,8 @@ class PeerState(NamedTuple):
     loss_term: int
     last_entry: tuple[int, int] | None
     """(term, index) of its last durable entry. None if it has no log, or is being rebuilt too."""
+    may_be_voter: bool
+    """Its `Raft.may_be_voter`."""
 
 
 class Bounds(NamedTuple):
@@ -38,6 +40,9 @@ class Bounds(NamedTuple):
 
 def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collection[int]]) -> Bounds | None:
     """Return the highest term, loss term and last entry of `peers`, which a rebuilding replica must reach.
+
+    The log of a learner does not count. It cannot be elected, so entries that only it has would be out of reach, and
+    none of them is committed: a leader that has appended a promotion commits nothing without that entry.
 
     Args:
         peers: The states of all other members. A majority is not enough: a missing node may be a candidate that holds
@@ -55,7 +60,7 @@ def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collect
     return Bounds(
         max(state.term for state in peers.values()),
         max(state.loss_term for state in peers.values()),
-        max(logs.values()),
+        max((last for node, last in logs.items() if peers[node].may_be_voter), default=max(logs.values())),
     )
 
 

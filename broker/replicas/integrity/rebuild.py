@@ -361,9 +361,13 @@ class RebuildDriver:
             configurations=() if hosted else tuple(tuple(sorted(one.voters)) for one in memberships),
             leads=raft.is_leader and raft.log.last_durable_entry[0] == raft.term,
             commit=raft.commit,
+            may_be_voter=raft.may_be_voter,
         )
 
 
 def _bounds(states: Mapping[int, ReplicaState], configurations: Iterable[Collection[int]]) -> Bounds | None:
-    peers = {node: PeerState(one.term, one.loss_term, one.last_entry) for node, one in states.items()}
+    peers = {
+        node: PeerState(one.term, one.loss_term, one.last_entry, one.may_be_voter)
+        for node, one in states.items()
+    }
     return bounds_from(peers, configurations)

@@ -21,7 +21,9 @@ from tests.simulation.cleanup.test_rebuild import (
     roles,
 )
 from tests.simulation.cluster.harness.sim_ranges import SimRanges, write_more
+from tests.simulation.cluster.harness.sim_recovery import lags
 from tests.simulation.cluster.harness.sim_reshapes import layout
+from tests.support.sim.world import nothing_is_lost
 
 
 def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None, is_requested: bool = False) -> None:
@@ -150,3 +152,21 @@ def test_a_damaged_only_replica_is_not_wiped_in_favor_of_a_learner() -> None:
     cluster.advance(4_000)
     assert cluster.members[node].replica_manager.hosted[group].damage
     assert not cluster.disks[node].exists(DAMAGED)
+
+
+def test_a_wiped_leader_does_not_wait_for_entries_that_only_a_learner_has() -> None:
+    cluster, writer = cluster_with_records(factor=2)
+    group, (leader, follower) = group_of(cluster), roles(cluster)
+    (learner,) = set(cluster.names) - {leader, follower}
+    lags(cluster, follower, {group})
+    move_to(cluster, leader, follower, learner, is_requested=True)
+
+    def durable_index(node: int) -> int:
+        joined = cluster.members[node].host.groups.get(group)
+        return joined.raft.log.durable_index if joined else 0
+
+    cluster.run_until(lambda: durable_index(learner) > durable_index(follower))
+    cluster.replace_disk(leader)
+    cluster.lost = nothing_is_lost
+    cluster.run_until(lambda: len(cluster.controller().topics.ranges[group].replicas) == 3)
+    assert_nothing_is_lost(cluster, writer)

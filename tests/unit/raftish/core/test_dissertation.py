@@ -141,6 +141,18 @@ def test_a_learner_has_no_vote_and_becomes_a_voter_when_it_has_caught_up():
     assert 4 in rig.raft.membership.voters
 
 
+def test_no_commit_depends_on_a_voter_that_does_not_know_of_its_promotion():
+    """A rebuilding replica ignores the logs of learners."""
+    rig = Rig(voters=(1, 2), learners=(3,)).elect()
+    rig.use("propose", [b"x"])
+    rig.acknowledge(3)
+    rig.use("change_members", Change(Step.PROMOTE, 3))
+    rig.flush()
+    assert rig.raft.commit == 1
+    rig.acknowledge(3)
+    assert rig.raft.commit == 3
+
+
 def test_a_learner_that_never_answered_is_not_made_a_voter():
     """Promoting it would enlarge the quorum without adding a reachable voter."""
     rig = Rig().elect()
