@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.metadata.cluster_view import NO_NODE, Broker, Leadership
+from raftish.tasks import Signal
 from tests.support.sim.layout import replicas
 from tests.support.sim.node import SimNode, batch
 from tests.support.sim.producer import create_topic, fetch_fields, produce_fields
@@ -166,6 +167,23 @@ def test_find_coordinator_returns_the_coordinator_node(world, client, kind):
     assert (second.error_code, int(second.node_id)) == (ErrorCode.coordinator_not_available, -1)
     single = client.ask(ApiKey.FIND_COORDINATOR, 3, key_type=kind, key="k")
     assert (int(single.node_id), single.host, int(single.port)) == node
+
+
+def test_find_coordinator_notices_a_leader_that_is_elected_during_a_pause(world, client, monkeypatch):
+    monkeypatch.setattr("broker.net.call.BUDGET_US", 1)
+    view, changes = View(1), Signal()
+
+    def elect():
+        view.coordinator = lambda key: 1
+        changes.notify()
+
+    def none_yet(key):
+        world.scheduler.call_soon(elect)
+        return NO_NODE
+
+    view.coordinator, view.changed = none_yet, lambda deadline_ms: changes.wait()
+    show(world, view)
+    assert client.ask(ApiKey.FIND_COORDINATOR, 3, key_type=0, key="k").node_id == 1
 
 
 @pytest.mark.parametrize(
