@@ -109,6 +109,14 @@ def test_a_commit_that_needs_a_dead_node_holds_back_readers_until_its_timeout() 
     assert result.stats["readers released from a stranded transaction"]
 
 
+def test_commits_continue_through_a_node_whose_clock_stays_hours_behind() -> None:
+    slow = Fault(0, "clock", {"by_ms": -7_200_000}, 0)
+    plan = Plan(1, 1_000, {}, {}, 0.5, 0.2, {"t": (3, {})}, (), (slow,), nodes=3, minority=[0])
+    result = simulation.simulate(plan)
+    assert not result.violations
+    assert result.stats["liveness checks passed"]
+
+
 @pytest.mark.parametrize(("owner", "detector"), [(PeerLinks, "_is_silent"), (StallDetector, "is_stalled")])
 def test_the_liveness_check_fails_if_a_fault_is_not_detected(run: Run, owner: type, detector: str) -> None:
     if owner is PeerLinks:

@@ -182,6 +182,8 @@ class Run:
         world = self.world
         self.nemesis.heal(self.plan.minority)
         client = ProgressCheck(world, "progress", {"v2": self.plan.seed % 4 < 2})
+        # Like Kafka, a leader refuses records that are an hour ahead of its clock (message.timestamp.after.max.ms).
+        client.process.wall_offset_ms = min(machine.wall_offset_ms for machine in world.machines)
         what = f"no progress although only the nodes {self.plan.minority} are faulty"
         if not self._completes(client, client.run(), what):
             world.faults_found.append(f"the client waits for {client.waits_for}")
