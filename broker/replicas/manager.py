@@ -149,7 +149,7 @@ class ReplicaManager:
 
     def on_record(self, group: int, record: RangeRecord, lsn: int) -> None:
         """Apply a new or changed range record that was committed at metadata index `lsn`."""
-        self._records[group] = record
+        previous, self._records[group] = self._records.get(group, record), record
         self.changes.note(group)
         self._deferred.pop(group, None)
         hosted = self.hosted.get(group)
@@ -176,7 +176,8 @@ class ReplicaManager:
         if since is None:
             self._hard_states.add(group, lsn, record.base_term)
         elif has_left:
-            self._hard_states.come_back(group, lsn)
+            is_new = self._has_passed_barrier and self._node_id not in previous.holders
+            self._hard_states.come_back(group, lsn, is_new=is_new)
         hosted = self.hosted[group] = HostedReplica(
             group, record, self._losses.ends_of(group), self._on_replica_changed
         )
@@ -275,7 +276,6 @@ class ReplicaManager:
             if record is not None:
                 self.on_record(group, record, lsn)
             else:
-                del self._unclaimed[group]
                 log.warning("range group %d was deleted while this node was down", group)
                 self._free(group)
 
@@ -421,6 +421,7 @@ class ReplicaManager:
                     self._hard_states.write(group, self._hard_states.state(group).marked_suspect())
 
     def _free(self, group: int) -> None:
+        self._unclaimed.pop(group, None)
         self._hard_states.remove(group)
         self._delete(group)
 

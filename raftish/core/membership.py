@@ -117,6 +117,13 @@ class Memberships:
     def committed(self, commit: int) -> Membership:
         return next((m for index, m in reversed(self._known) if index <= commit), self._known[0][1])
 
+    def possible(self, commit: int) -> list[Membership]:
+        """Return the configurations that may be in effect, oldest first.
+
+        However outdated `commit` is, all but the last are committed, because a leader makes one change at a time.
+        """
+        return [self.current] if self.index <= commit else [one for _, one in self._known[-2:]]
+
     def append(self, index: int, membership: Membership) -> None:
         self._known.append((index, membership))
         self.current = membership

@@ -481,7 +481,7 @@ class Raft:
     @property
     def may_be_voter(self) -> bool:
         """Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2)."""
-        return self.node_id in self.membership.voters | self.memberships.committed(self.commit).voters
+        return any(self.node_id in one.voters for one in self.memberships.possible(self.commit))
 
     def _is_electable(self) -> bool:
         """Whether this node may be elected."""

@@ -302,6 +302,15 @@ class RebuildDriver:
         self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool = True
     ) -> _States:
         """Ask the given nodes about each group. Nodes that do not answer are left out of the result."""
+        states = await self._ask(members, is_rebuilding=is_rebuilding)
+        with_learners = {  # See `bounds_from`.
+            number: answers.keys()
+            for number, answers in states.items()
+            if not all(one.may_be_voter for one in answers.values())
+        }
+        return states | await self._ask(with_learners, is_rebuilding=is_rebuilding)
+
+    async def _ask(self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool) -> _States:
         groups_of: dict[int, list[int]] = defaultdict(list)
         for number, nodes in members.items():
             for node in sorted(nodes):
@@ -352,7 +361,7 @@ class RebuildDriver:
         if raft.outbox.hard_state.rebuilding:
             return ReplicaState(raft.term, raft.loss_term, None)
         hosted = self._manager.hosted.get(number)
-        memberships = (raft.memberships.committed(raft.commit), raft.membership)
+        memberships = raft.memberships.possible(raft.commit)
         return ReplicaState(
             raft.term,
             raft.loss_term,

@@ -180,8 +180,16 @@ class HardStateTable:
     def leave(self, group: int, since: int) -> None:
         self._mark(group, since | _LEFT)
 
-    def come_back(self, group: int, since: int) -> None:
+    def come_back(self, group: int, since: int, *, is_new: bool = False) -> None:
+        """Mark a replica that has left as returning.
+
+        Args:
+            is_new: The move began after this process started, so the replica is no longer `rebuilding`. Whatever it has
+                forgotten dates from memberships that every log has replaced. See `broker.metadata.moves`.
+        """
         assert self.has_left(group)
+        if is_new:
+            self._slots[group].hard_state = self.state(group)._replace(rebuilding=False)
         self._mark(group, since | _COMING)
 
     def start_over(self, group: int) -> None:

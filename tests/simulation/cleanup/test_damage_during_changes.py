@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain, repeat
 from unittest import mock
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from broker.metadata import desired, moves
 from broker.metadata.next_step import Step
 from broker.metadata.placement import MoveReplicas
+from broker.peers.transfer import ReplicaState
 from broker.replicas.raft.damaged_files import DAMAGED
 from broker.replicas.raft.peer_directory import HEARTBEAT_MS
 from storage.segment.format import HEADER_BLOCK_BYTES
@@ -35,6 +37,14 @@ def move_to(cluster: SimRanges, *nodes: int, moving: int | None = None, is_reque
     if moving is not None:
         record = moves.started(record, moving)
     assert member.node.controller.reconciler.apply(Step("test", {group: record}))
+
+
+def move_away(cluster: SimRanges, node: int) -> None:
+    """Remove the node's replica, and wait until the record has forgotten it."""
+    group = group_of(cluster)
+    move_to(cluster, *(one for one in roles(cluster) if one != node), is_requested=True)
+    cluster.run_until(lambda: node not in cluster.controller().topics.ranges[group].holders)
+    cluster.run_until(lambda: not cluster.controller().topics.ranges[group].left)
 
 
 @pytest.mark.parametrize("age_ms", [0, 2 * HEARTBEAT_MS])
@@ -170,3 +180,46 @@ def test_a_wiped_leader_does_not_wait_for_entries_that_only_a_learner_has() -> N
     cluster.lost = nothing_is_lost
     cluster.run_until(lambda: len(cluster.controller().topics.ranges[group].replicas) == 3)
     assert_nothing_is_lost(cluster, writer)
+
+
+def test_a_replica_that_left_during_its_rebuild_returns_like_a_new_one() -> None:
+    """If it still counted as lost, one more loss during its return would leave the range without a source."""
+    cluster, writer = cluster_with_records()
+    group, (leader, follower, node) = group_of(cluster), roles(cluster)
+    lags(cluster, node, {group})
+    cluster.replace_disk(node)
+    cluster.run_until(lambda: cluster.members[node].rebuilds.groups == {group})
+    move_away(cluster, node)
+
+    move_to(cluster, leader, follower, node, is_requested=True)
+    cluster.run_until(lambda: group in cluster.members[node].host.groups)
+    cluster.replace_disk(follower)
+    cluster.lost = nothing_is_lost
+    assert_nothing_is_lost(cluster, writer)
+
+
+def test_a_node_replays_the_deletion_of_a_range_that_had_moved_away() -> None:
+    cluster, _ = cluster_with_records()
+    group, node = group_of(cluster), roles(cluster)[2]
+    move_away(cluster, node)
+    cluster.cut_power(node)
+    cluster.start(node)
+    manager = cluster.members[node].replica_manager
+    assert group in manager._unclaimed
+    # A batch of metadata reports only the last state of each record.
+    manager.on_record_deleted(group)
+    manager.on_metadata_applied(1 << 40)
+    assert manager.has_dropped(group)
+
+
+def test_a_rebuild_asks_again_if_it_ignores_the_log_of_a_learner() -> None:
+    """That learner may have been the leader, and committed with a forgotten acknowledgement after others answered."""
+    cluster, _ = cluster_with_records()
+    group, (learner, voter, node) = group_of(cluster), roles(cluster)
+    cluster.members[learner].rebuilds._state_of = lambda _: ReplicaState(1, 0, (1, 99), may_be_voter=False)
+    indexes = chain([98], repeat(99))
+    cluster.members[voter].rebuilds._state_of = lambda _: ReplicaState(1, 0, (1, next(indexes)))
+    member = cluster.members[node]
+    task = member.tasks.spawn(member.rebuilds.bounds_without(member.replica_manager.hosted[group]))
+    cluster.advance(500)
+    assert task.result().last_entry == (1, 99)

@@ -153,6 +153,19 @@ def test_no_commit_depends_on_a_voter_that_does_not_know_of_its_promotion():
     assert rig.raft.commit == 3
 
 
+def test_a_node_with_an_outdated_commit_index_may_be_a_voter_until_its_demotion_is_committed():
+    leader, rig = Rig(voters=(1, 2), learners=(3,)).elect(), Rig(voters=(1, 2), learners=(3,), node=3)
+    for step in (Step.PROMOTE, Step.DEMOTE):
+        leader.answer_all()
+        leader.use("change_members", Change(step, 3))
+        leader.flush()
+    rig.append(1, 1, 0, 0, *leader.disk.entries)
+    rig.flush()
+    assert rig.raft.may_be_voter
+    rig.append(1, 1, 3, 1, commit=3)
+    assert not rig.raft.may_be_voter
+
+
 def test_a_learner_that_never_answered_is_not_made_a_voter():
     """Promoting it would enlarge the quorum without adding a reachable voter."""
     rig = Rig().elect()
