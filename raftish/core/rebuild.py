@@ -48,9 +48,9 @@ def bounds_from(peers: Mapping[int, PeerState], configurations: Iterable[Collect
         peers: The states of all other members. A majority is not enough: a missing node may be a candidate that holds
             a forgotten vote, or a leader that has counted a forgotten acknowledgement. Members may be missing only if
             the replica has kept its term and vote, and `peers` includes a leader of that term or a later one. That
-            leader has every entry that the replica's earlier acknowledgements can commit. If there is a learner among
-            them, each state must be from a second round of requests: during the first, that learner may have been a
-            leader that committed its own demotion, and further entries, after others had answered.
+            leader has every entry that the replica's earlier acknowledgements can commit.
+            The states must be from a second round of requests. During the first, a leader may commit with a forgotten
+            acknowledgement after others have answered, and then restart, fail or be demoted before its own answer.
         configurations: The voters of each configuration that may be in effect.
 
     Returns:

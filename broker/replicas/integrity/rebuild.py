@@ -302,13 +302,10 @@ class RebuildDriver:
         self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool = True
     ) -> _States:
         """Ask the given nodes about each group. Nodes that do not answer are left out of the result."""
-        states = await self._ask(members, is_rebuilding=is_rebuilding)
-        with_learners = {  # See `bounds_from`.
-            number: answers.keys()
-            for number, answers in states.items()
-            if not all(one.may_be_voter for one in answers.values())
-        }
-        return states | await self._ask(with_learners, is_rebuilding=is_rebuilding)
+        answered = await self._ask(members, is_rebuilding=is_rebuilding)
+        states = await self._ask(answered, is_rebuilding=is_rebuilding)  # `bounds_from` says why.
+        self._silent = self._silent.union(*members.values()).difference(*states.values())
+        return states
 
     async def _ask(self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool) -> _States:
         groups_of: dict[int, list[int]] = defaultdict(list)
@@ -323,9 +320,7 @@ class RebuildDriver:
                 try:
                     response = await self._rpc.call(node, ReplicaStatesRequest(asked, is_rebuilding), _RETRY)
                 except RpcFailed:
-                    self._silent.add(node)
                     return
-                self._silent.discard(node)
                 self._peers.extra_addresses = {**response.addresses, **self._peers.extra_addresses}
                 for number, state in zip(asked, response.states, strict=False):
                     states[number][node] = state

@@ -212,11 +212,15 @@ def test_a_node_replays_the_deletion_of_a_range_that_had_moved_away() -> None:
     assert manager.has_dropped(group)
 
 
-def test_a_rebuild_asks_again_if_it_ignores_the_log_of_a_learner() -> None:
-    """That learner may have been the leader, and committed with a forgotten acknowledgement after others answered."""
+@pytest.mark.parametrize(
+    "answer",
+    [ReplicaState(1, 0, (1, 99), may_be_voter=False), ReplicaState(1, 0, (1, 98))],
+    ids=["demoted", "lost its unflushed entry"],
+)
+def test_a_rebuild_covers_what_a_former_leader_committed_between_two_answers(answer: ReplicaState) -> None:
     cluster, _ = cluster_with_records()
-    group, (learner, voter, node) = group_of(cluster), roles(cluster)
-    cluster.members[learner].rebuilds._state_of = lambda _: ReplicaState(1, 0, (1, 99), may_be_voter=False)
+    group, (leader, voter, node) = group_of(cluster), roles(cluster)
+    cluster.members[leader].rebuilds._state_of = lambda _: answer
     indexes = chain([98], repeat(99))
     cluster.members[voter].rebuilds._state_of = lambda _: ReplicaState(1, 0, (1, next(indexes)))
     member = cluster.members[node]
