@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.actors.actor import OK, Actor, batch_of, decode, fetch_fields, produce_fields
 from tests.simulation.engine.final import list_offset
+from tests.simulation.engine.links import ELSEWHERE
 from tests.simulation.engine.network import Gone
 from tests.simulation.history import PlainAcked, Sent
 from wire.apis import ApiKey
@@ -35,9 +36,8 @@ class Watcher(Actor):
         end = (
             await self.persist(lambda: list_offset(self, topic, partition, committed=committed, at=-1))
         ).offset
-        writer = self.new_link()
-        if self.world.is_cluster:
-            await self.persist(lambda: writer.to_leader(topic, partition))
+        # A bare connection, because a link times out sooner than the slowest flush of a healthy simulated disk.
+        writer = await self.persist(lambda: self.new_link().to_leader(topic, partition))
         connection = await self.persist(lambda: self.link.to_leader(topic, partition))
         fields = fetch_fields(
             topic, {partition: end}, committed=committed, max_wait_ms=WAIT_LIMIT_MS, max_bytes=1 << 20
@@ -53,6 +53,8 @@ class Watcher(Actor):
                 return False
             raise
         part = answer.responses[0].partition_responses[0]
+        if part.error_code in ELSEWHERE and self.link.is_superseded(topic, partition):
+            return False
         assert part.error_code is OK, part
         self.note(PlainAcked(value, part.base_offset))
         try:
