@@ -169,6 +169,7 @@ async def read_once(
             part.log_start_offset,
             begun,
             link.is_superseded(topic, partition),
+            actor.world.had_disk_error,
         )
         actor.note(found[partition])
         if epochs is not None:

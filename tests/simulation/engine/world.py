@@ -98,13 +98,17 @@ class World(SimWorld):
         )
         return None if is_changing else set(ranges)
 
+    @property
+    def had_disk_error(self) -> bool:
+        return bool(self.stats["fault: io_error"] or self.stats["fault: disk_full"])
+
     def may_lack_stable_offset(self, topic: str, ranges_before: set[int] | None) -> bool:
         """A single broker reports -1 only if a disk error stops a log, or a split or merge overlaps the fetch.
 
         Args:
             ranges_before: The result of `settled_ranges` when the fetch was sent.
         """
-        if self.is_cluster or self.stats["fault: io_error"] or self.stats["fault: disk_full"]:
+        if self.is_cluster or self.had_disk_error:
             return True
         if not any(one.kind == "layout" and topic in one.options["topics"] for one in self.plan.actors):
             return False

@@ -159,6 +159,7 @@ class Read:
     begun: int
     superseded: bool = False
     """Some node was in a later leader epoch than the one that responded. Only the simulator can know this."""
+    after_disk_error: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -295,6 +295,19 @@ def test_records_that_may_have_been_deleted_are_not_reported() -> None:
     assert kinds([*keyed, *final(0, "a", None)]) == [violations.LOST_PLAIN], "the last of a key stays"
 
 
+@pytest.mark.parametrize("committed", [False, True])
+@pytest.mark.parametrize("after_disk_error", [False, True])
+def test_on_a_single_broker_only_a_read_uncommitted_fetch_after_a_disk_error_may_lag(
+    committed: bool, after_disk_error: bool
+) -> None:
+    over = txn(1, (0, 0, "x"))
+    held = replace(
+        read(0, 0, end=1, stable=0, begun=len(over)), committed=committed, after_disk_error=after_disk_error
+    )
+    expected = [] if after_disk_error and not committed else [violations.HELD_BACK]
+    assert kinds([*over, held, *final(0, "x")]) == expected
+
+
 def test_on_a_cluster_only_a_read_committed_fetch_at_the_current_leader_must_be_current() -> None:
     over = txn(1, (0, 0, "x"))
     held = read(0, 0, end=1, stable=0, begun=len(over))

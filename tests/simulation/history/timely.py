@@ -39,7 +39,11 @@ def check_timely(history: History, found: list[Violation], *, replicated: bool) 
         _check_complete(history, partition, reads, found)
         _check_growth(history, partition, reads, growing, found)
         _check_undecided(history, partition, reads, listed, found)
-        current = [(number, read) for number, read in reads if not replicated or _is_current(read)]
+        current = [
+            (number, read)
+            for number, read in reads
+            if (_is_current(read) if replicated else not _may_lag(read))
+        ]
         _check_held_back(history, partition, current, seen_at, found)
         if listed:
             _check_listed_growth(partition, reads, listed, found)
@@ -51,6 +55,11 @@ def check_timely(history: History, found: list[Violation], *, replicated: bool) 
 def _is_current(read: Read) -> bool:
     """Return whether a cluster promises that no finished transaction holds back this fetch's last stable offset."""
     return read.committed and not read.superseded and read.last_stable != UNKNOWN_OFFSET
+
+
+def _may_lag(read: Read) -> bool:
+    """A read_uncommitted fetch skips the read barrier. On a single broker, that shows only if a log has failed."""
+    return not read.committed and read.after_disk_error
 
 
 def _first_seen(history: History) -> dict[tuple[str, int], int]:
@@ -116,7 +125,7 @@ def _check_growth(
         for read in current:
             at = bisect_right(numbers, read.begun - 1) - 1
             value = getattr(read, name)
-            if name == "last_stable" and value == UNKNOWN_OFFSET:
+            if name == "last_stable" and (value == UNKNOWN_OFFSET or _may_lag(read)):
                 continue
             if at >= 0 and value < most[at]:
                 found.append(Violation(WENT_BACK, f"{name} of {partition}: {value} after {most[at]}"))
