@@ -14,6 +14,7 @@ from broker.config.broker_config import BrokerConfig
 from broker.metadata.data_directory import ForeignDataDirectory
 from broker.metadata.fatal import Fatal
 from broker.net.session import Session
+from broker.replicas.transactions.read_barrier import FETCH_WAIT_MS
 from storage.io.clock import Scheduler
 from storage.segment.format import CorruptLog
 from tests.support.sim.disk import TOTAL_BYTES, PowerCut, SimDisk
@@ -81,6 +82,8 @@ class Machine:
         self._partial_crashes = random.Random(f"{seed}/partial")
         self.settings = dict(settings)
         self.flush_ms = flush_ms
+        self.slow_until_ms = 0.0
+        """Until then, a client may get the response to a Fetch that gave up waiting for a slow flush."""
         self.on_fault = on_fault
         self.count = count
         self.wall_offset_ms = 0
@@ -109,7 +112,12 @@ class Machine:
     def _flush_delay(self, path: str) -> float:
         draw = self.random.random
         if draw() < 0.02:
-            return self.flush_ms * (10 + 100 * draw())
+            delay_ms = self.flush_ms * (10 + 100 * draw())
+            if 2 * delay_ms > FETCH_WAIT_MS:  # An Outcomes entry may wait for two flushes.
+                self.slow_until_ms = max(
+                    self.slow_until_ms, self.world.loop.time_ms + delay_ms + FETCH_WAIT_MS
+                )
+            return delay_ms
         return self.flush_ms * (0.2 + 1.6 * draw())
 
     def new_session(self, transport: Any, *, from_peer: bool = False) -> Session:

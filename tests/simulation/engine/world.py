@@ -103,12 +103,12 @@ class World(SimWorld):
         return bool(self.stats["fault: io_error"] or self.stats["fault: disk_full"])
 
     def may_lack_stable_offset(self, topic: str, ranges_before: set[int] | None) -> bool:
-        """A single broker reports -1 only if a disk error stops a log, or a split or merge overlaps the fetch.
+        """A single broker reports -1 only after a disk error, or if a slow flush, split or merge overlaps the fetch.
 
         Args:
             ranges_before: The result of `settled_ranges` when the fetch was sent.
         """
-        if self.is_cluster or self.had_disk_error:
+        if self.is_cluster or self.had_disk_error or self.loop.time_ms < self.machine.slow_until_ms:
             return True
         if not any(one.kind == "layout" and topic in one.options["topics"] for one in self.plan.actors):
             return False
