@@ -6,7 +6,7 @@ import pytest
 
 from tests.system.clients.adapters.adapter_base import READ_UNCOMMITTED
 from tests.system.clients.features import shows
-from tests.system.clients.fixtures import Broker, Opened
+from tests.system.clients.fixtures import Opened
 from tests.system.clients.scenario_tools import (
     COMPRESSIONS,
     HANG_S,
@@ -316,13 +316,9 @@ def test_commits_add_no_offsets(
 
 @shows("read_committed")
 def test_a_reader_started_after_the_commit_sees_it_at_once(
-    broker: Broker, clients: Opened, topic: TopicFactory, unique: Unique, sealog_only: Callable[[str], None]
+    clients: Opened, topic: TopicFactory, unique: Unique, sealog_only: Callable[[str], None]
 ) -> None:
     sealog_only("Apache Kafka answers EndTxn before the last stable offset covers the records")
-    if broker.other_nodes:
-        pytest.skip(
-            "only a single broker promises this: on a cluster, leaders learn of a commit after the client does"
-        )
     name = topic()
     partition = (name, 0)
     producer = clients.producer(transactional_id=unique("tx"))
