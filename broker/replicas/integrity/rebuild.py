@@ -304,7 +304,8 @@ class RebuildDriver:
         """Ask the given nodes about each group. Nodes that do not answer are left out of the result."""
         answered = await self._ask(members, is_rebuilding=is_rebuilding)
         states = await self._ask(answered, is_rebuilding=is_rebuilding)  # `bounds_from` says why.
-        self._silent = self._silent.union(*members.values()).difference(*states.values())
+        silent = {node for number, nodes in members.items() for node in nodes if node not in states[number]}
+        self._silent = self._silent.difference(*members.values()) | silent
         return states
 
     async def _ask(self, members: Mapping[int, Collection[int]], *, is_rebuilding: bool) -> _States:
