@@ -120,7 +120,8 @@ class Memberships:
     def possible(self, commit: int) -> list[Membership]:
         """Return the configurations that may be in effect, oldest first.
 
-        However outdated `commit` is, all but the last are committed, because a leader makes one change at a time.
+        There are at most two, even if `commit` is outdated: a leader appends a configuration only after the previous
+        one is committed.
         """
         return [self.current] if self.index <= commit else [one for _, one in self._known[-2:]]
 

@@ -480,7 +480,10 @@ class Raft:
 
     @property
     def may_be_voter(self) -> bool:
-        """Until its removal is committed, a voter may have the only log that can win (dissertation, 4.2.2)."""
+        """Whether this node is a voter in any configuration that may be in effect.
+
+        Until its removal is committed, a voter may be the only node that can win an election (dissertation, 4.2.2).
+        """
         return any(self.node_id in one.voters for one in self.memberships.possible(self.commit))
 
     def _is_electable(self) -> bool:

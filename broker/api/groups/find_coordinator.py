@@ -63,7 +63,7 @@ def handle(node: NodeContext, call: Call, request: FindCoordinatorRequest) -> St
 def _any_has_leader(node: NodeContext, keys: tuple[str, ...], *, may_be_silent: bool) -> Steps[bool]:
     brokers = {broker.id for broker in node.cluster.brokers()}
     for key in keys:
-        yield 5  # After the last check, a pause could hide the change that the caller then waits for.
+        yield 5  # Yield first, so that no election falls between the last check and the caller's wait.
         leader = node.cluster.coordinator(key)
         if leader in brokers and (may_be_silent or not node.cluster.is_failing_over(leader)):
             return True

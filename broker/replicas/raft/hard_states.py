@@ -184,8 +184,9 @@ class HardStateTable:
         """Mark a replica that has left as returning.
 
         Args:
-            is_new: The move began after this process started, so the replica is no longer `rebuilding`. Whatever it has
-                forgotten dates from memberships that every log has replaced. See `broker.metadata.moves`.
+            is_new: The move that adds the replica began after this process started. This clears `rebuilding`, because
+                any votes and entries that the replica lost belong to Raft configurations that no member uses any more.
+                See `broker.metadata.moves`.
         """
         assert self.has_left(group)
         if is_new:
