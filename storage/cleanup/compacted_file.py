@@ -31,6 +31,7 @@ from storage.segment.format import (
     segment_name,
 )
 from storage.segment.layout import LogConfig
+from storage.segment.producers import active_producers
 from storage.segment.scan import ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 from storage.segment.sidecar import Owner, ResolvedPartition, write_now
@@ -193,7 +194,7 @@ class CompactedFile:
         """
         self.segment.unresolved = self._olds[-1].load_unresolved()
         for partition, states in self._olds[-1].load_producers() if self._aborting else ():
-            for producer_id, _, _, batches in states:
+            for producer_id, _, _, batches in active_producers(states):
                 for _, _, base_offset, _ in batches:
                     insort(self._aborting.get((partition, producer_id), []), base_offset)
         for old in self._olds:

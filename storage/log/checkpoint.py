@@ -42,7 +42,11 @@ class Checkpoint(NamedTuple):
 
 def producers_snapshot(partitions: Iterable[PartitionLog]) -> list[Any]:
     """Return [partition, producer states] for every partition that has producers."""
-    return [[log.partition, log.producers.snapshot()] for log in partitions if len(log.producers)]
+    return [
+        [log.partition, log.producers.snapshot()]
+        for log in partitions
+        if log.producers.states or log.producers.expired
+    ]
 
 
 def capture(segment: Segment, partitions: Iterable[PartitionLog], transactions: Transactions) -> bytes:

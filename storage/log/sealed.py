@@ -26,7 +26,7 @@ from storage.segment.cache import SegmentCache
 from storage.segment.format import CorruptLog, HeaderBlock
 from storage.segment.index import decode_arrays
 from storage.segment.log_starts import LogStarts, read_log_starts
-from storage.segment.producers import ProducerBudget, ProducerStates
+from storage.segment.producers import ProducerBudget, ProducerStates, active_producers
 from storage.segment.scan import ScannedEntry, scan_sealed
 from storage.segment.segment_file import PartitionIndex, Segment
 from storage.segment.sidecar import Sidecar, read_sidecar
@@ -150,7 +150,7 @@ class SealedSegment:
 
         Raises CorruptLog or OSError.
         """
-        return dict(self._segment.load_producers())
+        return {partition: active_producers(rows) for partition, rows in self._segment.load_producers()}
 
     # Reading. All of these methods may raise CorruptLog or OSError.
 

@@ -7,12 +7,14 @@ Invariants:
 - All partitions of a range share one budget. At its limit, long-idle producers are evicted, and if there are none,
   new producers are rejected.
 - A producer with an open transaction is never evicted, because a retry of its first batch would be appended twice.
+- An expired or evicted producer leaves only its next sequence behind, by which a new leader recognizes its next batch.
 
 Source: Kafka's ProducerStateManager and ProducerAppendInfo (KIP-98, KIP-360); KIP-890 for transactions v2.
 """
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterable
 from typing import Any, Final, NamedTuple
 
@@ -26,6 +28,10 @@ SEQUENCE_MASK: Final = 0x7FFFFFFF
 """Sequences run from 0 to 2^31 - 1 and then start again at 0."""
 RECLAIM_PAUSE_MS: Final = 1_000
 RECLAIM_TO: Final = 0.9
+EXPIRED_PER_RANGE: Final = 10_000
+"""How many expired producers a range remembers. Its partitions get equal shares, and drop their oldest first."""
+MIN_EXPIRED_PER_PARTITION: Final = 16
+_EXPIRED_ROW_LENGTH: Final = 3
 
 
 class Duplicate(NamedTuple):
@@ -87,7 +93,7 @@ class ProducerBudget:
             )
             surplus = self.count - int(self.limit * RECLAIM_TO)
             for _, producer_id, number in idle[: max(1, surplus)]:
-                self.members[number].forget(producer_id)
+                self.members[number].evict(producer_id)
         if self.count >= self.limit:
             raise KafkaError(
                 ErrorCode.throttling_quota_exceeded,
@@ -98,10 +104,12 @@ class ProducerBudget:
 class ProducerStates:
     """The producer states of one partition. Times are wall-clock milliseconds supplied by the caller."""
 
-    __slots__ = ("budget", "open_producers", "states")
+    __slots__ = ("budget", "expired", "open_producers", "states")
 
     def __init__(self, budget: ProducerBudget) -> None:
         self.states: dict[int, ProducerState] = {}
+        self.expired: OrderedDict[int, tuple[int, int]] = OrderedDict()
+        """By producer id, the epoch and the next sequence when its state was evicted. `states` takes precedence."""
         self.budget = budget
         self.open_producers: Callable[[], Collection[int]] = tuple
         """Returns the ids of the producers with an open transaction here. `PartitionLog` sets it."""
@@ -169,6 +177,8 @@ class ProducerStates:
 
     def revert(self, producer_id: int, before: ProducerState | None) -> None:
         """Undo the producer's latest `update`, which returned `before`."""
+        if producer_id not in self.states:
+            self.expired.pop(producer_id, None)  # Its next sequence follows the batch that is being undone.
         self.forget(producer_id)
         if before is not None:
             self.states[producer_id] = before
@@ -179,11 +189,29 @@ class ProducerStates:
             return
         self.budget.count -= 1
 
+    def evict(self, producer_id: int) -> None:
+        """Replace an idle producer's state with an entry in `expired`."""
+        state = self.states[producer_id]
+        self.forget(producer_id)
+        self.expired[producer_id] = state.epoch, (state.batches[-1][1] + 1) & SEQUENCE_MASK
+        self.expired.move_to_end(producer_id)
+        self._trim_expired()
+
+    def _trim_expired(self) -> None:
+        limit = max(EXPIRED_PER_RANGE // len(self.budget.members), MIN_EXPIRED_PER_PARTITION)
+        while len(self.expired) > limit:
+            self.expired.popitem(last=False)
+
+    def resumes(self, header: BatchHeader) -> bool:
+        """Return whether the batch directly follows the last one of a producer whose state has expired."""
+        expected = None if header.producer_id in self.states else self.expired.get(header.producer_id)
+        return expected == (header.producer_epoch, header.base_sequence)
+
     def expire(self, now_ms: int, ttl_ms: int) -> int:
         """Remove producers that have been idle for `ttl_ms` and return their number."""
         expired = self.idle_since(now_ms - ttl_ms)
         for producer_id in expired:
-            self.forget(producer_id)
+            self.evict(producer_id)
         return len(expired)
 
     def idle_since(self, time_ms: int) -> list[int]:
@@ -195,21 +223,34 @@ class ProducerStates:
         return [producer_id for producer_id in idle if producer_id not in living]
 
     def snapshot(self) -> list[Any]:
-        """Return the states as plain data for msgpack; see `restore`."""
-        return [
+        """Return the producers as plain data for msgpack; see `restore`.
+
+        A row is [id, epoch, last use in ms, batches], or [id, epoch, next sequence] for an expired producer.
+        """
+        rows: list[Any] = [
             [producer_id, state.epoch, state.active_ms, [list(batch) for batch in state.batches]]
             for producer_id, state in self.states.items()
         ]
+        return rows + [[producer_id, *expected] for producer_id, expected in self.expired.items()]
 
-    def restore(self, snapshot: Iterable[Any]) -> None:
+    def restore(self, snapshot: Collection[Any]) -> None:
         """Replace all states with a snapshot's. The limit is ignored, so that no accepted producer is lost."""
         self.budget.count -= len(self.states)
         self.states.clear()
-        for producer_id, epoch, active_ms, batches in snapshot:
+        for producer_id, epoch, active_ms, batches in active_producers(snapshot):
             self.states[producer_id] = ProducerState(
                 epoch, [(first, last, base, end) for first, last, base, end in batches], active_ms
             )
         self.budget.count += len(self.states)
+        self.expired = OrderedDict(
+            (row[0], (row[1], row[2])) for row in snapshot if len(row) == _EXPIRED_ROW_LENGTH
+        )
+        self._trim_expired()  # A merge makes the partition's share smaller.
+
+
+def active_producers(snapshot: Iterable[Any]) -> list[Any]:
+    """Return the rows of a `ProducerStates.snapshot` without those of expired producers."""
+    return [row for row in snapshot if len(row) != _EXPIRED_ROW_LENGTH]
 
 
 def _out_of_order(header: BatchHeader, reason: str) -> SequenceGap:

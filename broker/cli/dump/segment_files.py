@@ -21,6 +21,7 @@ from storage.io.disk import Disk
 from storage.log.sealed import skip_aborted
 from storage.segment.cache import SegmentCache
 from storage.segment.format import ENTRY_HEADER_BYTES, HEADER_BLOCK_BYTES, CorruptLog
+from storage.segment.producers import active_producers
 from storage.segment.scan import ControlEntry, ScannedEntry, Scanner
 from storage.segment.segment_file import Segment
 from storage.segment.sidecar import Sidecar, decode_sidecar, read_sidecar
@@ -128,7 +129,7 @@ def _footer(segment: Segment, settled: Sidecar | None, wanted: Wanted) -> Iterat
             "size_bytes": index.size_bytes,
             "runs": index.runs,
             "terms": [list(epoch) for epoch in index.epochs],
-            "producers": len(producers.get(number, ())),
+            "producers": len(active_producers(producers.get(number, ()))),
             "settled_from": outcomes.first if outcomes is not None else None,
             "aborted": [list(one) for one in outcomes.aborted] if outcomes is not None else None,
         }

@@ -90,14 +90,47 @@ def test_batch_that_overtakes_one_to_the_old_leader_is_resent_in_order(transacti
 
 
 @pytest.mark.parametrize("transactional", [False, True])
-def test_new_leader_accepts_the_first_retry_of_a_producer_whose_state_expired(transactional):
+def test_new_leader_accepts_the_first_retry_of_a_producer_that_it_has_no_trace_of(transactional):
     scene = Scene(transactional=transactional)
     _, new = scene.change_leader()
     assert {scene.produce(new, at).error_code for at in (5, 6)} == {ErrorCode.not_enough_replicas}
     assert [scene.produce(new, at).base_offset for at in (5, 6)] == [0, 1]
 
 
-def test_restarted_single_broker_accepts_a_producer_whose_state_expired_at_once():
+def after_expiry(event):
+    """Return a cluster in which producer 7 wrote sequences 0 to 4, its state expired, and then `event` happened."""
+    brokers = Deployment(3, producer_id_expiration_ms=1_000)
+    cluster = brokers.cluster
+    cluster.create_topic("t", 2)
+    brokers.produce("t", batch(*[b"v"] * 5, producer_id=7, epoch=0, sequence=0))
+    brokers.advance(1_100)
+    for _ in range(4):  # Producers expire when a segment rolls.
+        brokers.produce("t", batch(bytes(40_000)))
+    leader, epoch = cluster.leader("t", 0)
+    if event == "failover":
+        cluster.cut_power(leader)
+        brokers.advance(2_000)
+    else:
+        getattr(brokers, event)()
+    assert cluster.leader("t", 0)[1] > epoch
+    assert not any(brokers.partitions(node)[0].producers.states for node in cluster.members)
+    return brokers
+
+
+@pytest.mark.parametrize("event", ["failover", "restart", "restart_cleanly"])
+def test_new_leader_accepts_a_producer_whose_state_expired_at_once(event):
+    result = after_expiry(event).produce("t", batch(b"v", producer_id=7, epoch=0, sequence=5))
+    assert (result.error_code, result.base_offset) == (ErrorCode.none, 9)
+
+
+def test_second_batch_of_a_producer_whose_state_expired_does_not_overtake_the_first():
+    brokers = after_expiry("failover")
+    results = [brokers.produce("t", batch(b"v", producer_id=7, epoch=0, sequence=at)) for at in (6, 5, 6)]
+    assert results[0].error_code is ErrorCode.not_enough_replicas
+    assert [one.base_offset for one in results[1:]] == [9, 10]
+
+
+def test_restarted_single_broker_accepts_an_unknown_producer_at_once():
     broker = Deployment(1)
     broker.create("t")
     broker.restart()

@@ -5,7 +5,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from storage.segment.producers import Duplicate, ProducerBudget, ProducerStates, SequenceGap
+from storage.segment.producers import (
+    EXPIRED_PER_RANGE,
+    Duplicate,
+    ProducerBudget,
+    ProducerStates,
+    SequenceGap,
+)
 from wire.errors import ErrorCode, KafkaError
 from wire.records.batch import BatchHeader
 
@@ -136,6 +142,36 @@ def test_hard_limit_refuses_new_producers_only() -> None:
         producers.check(header(0, producer_id=3), 999)
     accept(producers, header(0, producer_id=3), now_ms=1000)
     assert len(producers) <= 3
+
+
+def test_expired_producer_resumes_only_at_its_next_sequence() -> None:
+    producers, restored = states(), states()
+    accept(producers, header(MAX, 3, epoch=4))
+    producers.expire(100, 100)
+    restored.restore(msgpack.unpackb(msgpack.packb(producers.snapshot())))
+    assert restored.budget.count == 0
+    assert [restored.resumes(header(at, epoch=4)) for at in (1, 2, 3)] == [False, True, False]
+    assert not restored.resumes(header(2, epoch=5))
+    accept(restored, header(2, epoch=4))
+    assert not restored.resumes(header(2, epoch=4))
+    restored.revert(1, None)
+    assert restored.resumes(header(2, epoch=4))
+
+
+def test_producer_does_not_resume_after_a_batch_that_was_rolled_back() -> None:
+    producers = states()
+    accept(producers, header(0))
+    producers.expire(100, 100)
+    producers.revert(1, None)
+    assert not producers.resumes(header(1))
+
+
+def test_partition_remembers_its_share_of_the_latest_evicted_producers() -> None:
+    budget = ProducerBudget(1, 0)
+    producers, *_ = (ProducerStates(budget) for _ in range(EXPIRED_PER_RANGE // 20))
+    for number in range(31):
+        accept(producers, header(0, producer_id=number), now_ms=number * 1_000)
+    assert list(producers.expired) == list(range(10, 30))
 
 
 def test_snapshot_and_restore_through_msgpack() -> None:
