@@ -32,6 +32,7 @@ from broker.metadata.records import RangeRecord
 from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplicas
 from broker.replicas.integrity.rebuild import RebuildDriver
+from broker.replicas.leader_epochs import LeaderEpochs
 from broker.replicas.leaderships import Leaderships
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.loss_record import LossRecord
@@ -122,8 +123,7 @@ class ClusterNode:
             scheduler,
             self.topics,
             self.replica_manager,
-            leaders,
-            self.metadata.view,
+            LeaderEpochs(self.rpc, self.membership, self.metadata.view, leaders),
             self.changes,
         )
         self.leaderships: Leaderships = Leaderships(

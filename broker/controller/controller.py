@@ -6,7 +6,6 @@ It manages topics, settings, placement and producer ids. Its work runs on a sche
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from itertools import chain, islice
 from typing import Final
@@ -24,7 +23,6 @@ from broker.controller.shard_ranges import ShardRanges
 from broker.controller.topic_changes import ControllerTopics
 from broker.controller.writes import Done, commit, storage_error
 from broker.metadata.followed_settings import record_of
-from broker.metadata.leaders import record_epochs
 from broker.peers.shards import ProducerIdBlock
 from broker.replicas.loads import Loads
 from broker.replicas.raft.term_tasks import TermTasks
@@ -35,18 +33,13 @@ from broker.snapshots.calls import ControllerTerm
 from broker.snapshots.taker import SnapshotTaker
 from broker.tiering.service import Tiering
 from raftish.net.rpc import Respond, RpcEndpoint
-from raftish.tasks import sleep
 from txn import keys
 from txn.core.id_blocks import reserve_block
 from txn.ledger import Charges, Resource
-from txn.store import Delete, InvalidOperation, MetaStore, MetaStoreError, Put, StoreFailed
+from txn.store import Delete, InvalidOperation, MetaStore, Put, StoreFailed
 from wire.admin.cluster import LayoutChange
 from wire.errors import ErrorCode, KafkaError
 
-log = logging.getLogger("sealog")
-
-EPOCHS_DELAY_MS: Final = 200
-"""Elections within this time share one metadata write."""
 MAX_CHANGES: Final = 200
 """The most unfinished changes that a status lists."""
 
@@ -113,7 +106,6 @@ class Controller:
             shard_ranges.create(settings.current.coordinator_shards, new_uuid())
         if view.has_peers:
             scheduler.spawn(self.placement.run(shard_ranges))
-            scheduler.spawn(self._record_leader_epochs())
 
     def reconcile(self) -> None:
         """Act on a change of the metadata, of a leader's report or of a node's liveness."""
@@ -121,17 +113,6 @@ class Controller:
         self.reconciler.wake()
         if self.cluster.has_peers:
             self.nodes.wake()
-
-    async def _record_leader_epochs(self) -> None:
-        leaders = self.cluster.leaders
-        while True:
-            await sleep(self.scheduler, EPOCHS_DELAY_MS)
-            try:
-                record_epochs(self.store, {group: leaders.last_term(group) for group in self._ranges.ranges})
-            except MetaStoreError as error:
-                log.info("cannot record the leader epochs now: %s", error)
-            else:
-                await leaders.terms_changed.wait()
 
     def range_changes(self) -> list[LayoutChange]:
         """Describe the ranges that the reconciler is changing."""

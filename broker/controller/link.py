@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from broker.config.topic_settings import DEAD_LETTERS_ENABLE
 from broker.controller.controller import Controller
+from broker.controller.writes import commit
 from broker.peers.queues import CreateDeadLetterTopicRequest
-from broker.peers.ranges import AdvanceLogStarts, CommitManifest, ReplicaDropped
+from broker.peers.ranges import AdvanceLogStarts, CommitManifest, RecordEpochsRequest, ReplicaDropped
 from broker.peers.shards import ProducerIdBlock, ProducerIdsRequest
 from broker.peers.transactions import Ack, Refused
+from broker.replicas.leader_epochs import raise_epochs
 from broker.replicas.loads import Loads
 from broker.replicas.retention import log_starts
 from broker.replicas.view import Members
@@ -31,6 +35,7 @@ class ControllerLink:
         self._members = members
         rpc.serve(ProducerIdsRequest, self._reserve_ids)
         rpc.serve(CreateDeadLetterTopicRequest, self._create_dead_letter_topic)
+        rpc.serve(RecordEpochsRequest, self._record_epochs)
         rpc.on(AdvanceLogStarts, self._advance_log_starts)
         rpc.on(CommitManifest, self._commit_manifest)
         rpc.on(ReplicaDropped, self._replica_dropped)
@@ -69,6 +74,13 @@ class ControllerLink:
         if self.local is not None and self.local.is_active_leader:
             partitions, settings = self.local.config.num_partitions, {DEAD_LETTERS_ENABLE.name: "true"}
             self.local.topics.create(request.name, partitions, settings, created, owner=request.owner)
+        else:
+            respond(None)
+
+    def _record_epochs(self, peer: int, request: RecordEpochsRequest, respond: Respond[Ack]) -> None:
+        if (store := self.local_store()) is not None:
+            operations = partial(raise_epochs, store, request.epochs)
+            commit(store, "the leader epochs", operations, lambda error: respond(None if error else Ack()))
         else:
             respond(None)
 

@@ -55,6 +55,8 @@ class Leadership:
     epoch: int
     replicas: tuple[int, ...]
     in_sync: tuple[int, ...]
+    group: int | None = None
+    """The Raft group that `epoch` belongs to. Only `RangesView.leadership` sets it."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,6 @@
 Each node reports the ranges that it leads and also the leaders that it knows of, so that two nodes without a
 working link still learn about each other. The report with the highest term wins. Only a node itself can withdraw
 its leadership.
-
-A restart forgets the reports, and a range without a leader sends no new one. The controller therefore copies their
-terms into the metadata, as lower bounds for the leader epochs that clients are told.
 """
 
 from __future__ import annotations
@@ -13,9 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from broker.peers.ranges import LeaderStatus
-from raftish.tasks import Signal
-from txn import keys
-from txn.store import Delete, MetaStore, Op, Put
 
 
 class Leaders:
@@ -24,7 +18,6 @@ class Leaders:
     def __init__(self) -> None:
         self._status: dict[int, LeaderStatus] = {}
         self._terms: dict[int, int] = {}
-        self.terms_changed = Signal()
 
     def apply_all(self, node: int, leaders: Mapping[int, LeaderStatus]) -> set[int]:
         """Apply an `AllLeaders` message from `node`. Return the groups whose status changed."""
@@ -60,7 +53,6 @@ class Leaders:
         """Remember that the range had a leader in `term`."""
         if term > self.last_term(group):
             self._terms[group] = term
-            self.terms_changed.notify()
 
     def get(self, group: int) -> LeaderStatus | None:
         return self._status.get(group)
@@ -73,23 +65,3 @@ class Leaders:
         """Drop a range that no longer exists."""
         self._status.pop(group, None)
         self._terms.pop(group, None)
-        self.terms_changed.notify()
-
-
-def recorded_epoch(store: MetaStore, group: int) -> int:
-    """Return the range's leader epoch in the metadata, or 0 if it has none."""
-    record = store.get(keys.leader_epochs(group))
-    return int(record.value.get(str(group), 0)) if record is not None else 0
-
-
-def record_epochs(store: MetaStore, epochs: Mapping[int, int]) -> None:
-    """Raise the recorded epochs to `epochs`, and drop those of all other Raft groups. Raises MetaStoreError."""
-    old = {key: record.value for key, record in store.scan(keys.LEADER_EPOCHS)}
-    new: dict[str, dict[str, int]] = {}
-    for group, epoch in epochs.items():
-        key, name = keys.leader_epochs(group), str(group)
-        new.setdefault(key, {})[name] = max(epoch, old.get(key, {}).get(name, 0))
-    operations: list[Op] = [Put(key, value) for key, value in new.items() if value != old.get(key)]
-    operations += [Delete(key) for key in old if key not in new]
-    if operations:
-        store.apply(operations)

@@ -31,6 +31,7 @@ CODEC: Final = MessageCodec(
         ranges.LoadReport,
         ranges.ResendLoads,
         ranges.SealRequest,
+        ranges.RecordEpochsRequest,
         shards.ProducerIdsRequest,
         shards.SinkOffsetsRequest,
         transfer.ListSegmentsRequest,

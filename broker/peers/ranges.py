@@ -66,6 +66,13 @@ class TransferLeadership(PeerMessage, frozen=True, tag=22):
     target: int
 
 
+class RecordEpochsRequest(Request[Ack], frozen=True, tag=31):
+    """A node to the controller, before it reports these leader epochs to a client: commit them to the metadata."""
+
+    epochs: dict[NonNegative, NonNegative]
+    """By group."""
+
+
 class ReplicaDropped(PeerMessage, frozen=True, tag=25):
     """A node to the controller, until the metadata records it: the sender has deleted its replica."""
 

@@ -19,12 +19,12 @@ from broker.metadata.cluster_view import (
     RangeStatus,
     ReplicaWait,
 )
-from broker.metadata.leaders import Leaders, recorded_epoch
 from broker.metadata.records import overlapping
 from broker.metadata.shards import shard_of
 from broker.peers.ranges import LeaderStatus
 from broker.replicas.changes import NodeChanges
 from broker.replicas.hosted import HostedReplica, Stage
+from broker.replicas.leader_epochs import FIRST_EPOCH, LeaderEpochs
 from broker.replicas.manager import ReplicaManager
 from broker.replicas.raft.min_insync import ReplicaWaiters, required_above_majority, too_few
 from broker.replicas.raft.peer_directory import PeerDirectory
@@ -37,7 +37,6 @@ from raftish.tasks import Future, any_of, sleep
 from storage.io.clock import Scheduler
 from storage.segment.payloads import LossTerms
 from txn.participant.partition import Partition
-from txn.store import MetaStore
 from wire.errors import ErrorCode
 
 
@@ -72,12 +71,11 @@ class RangesView:
         clock: Scheduler,
         topics: RangeTopics,
         replica_manager: ReplicaManager,
-        leaders: Leaders,
-        metadata: MetaStore,
+        epochs: LeaderEpochs,
         changes: NodeChanges,
     ) -> None:
         self._changes = changes
-        self._metadata = metadata
+        self.epochs = epochs
         self.members = members
         self.node_id = members.node_id
         self.has_peers = members.has_peers
@@ -87,7 +85,7 @@ class RangesView:
         self._topics = topics
         self.group_of = topics.group_of
         self._replica_manager = replica_manager
-        self.leaders = leaders
+        self.leaders = epochs.leaders
         self.is_failing_over = host.is_failing_over
         self._default_factor = topics.config.default_replication_factor
         self._no_leader = Leadership(NO_NODE, -1, (), ())
@@ -263,7 +261,7 @@ class RangesView:
         record = self._topics.ranges.get(group) if group is not None else None
         if partition is None or group is None or record is None:
             return self._no_leader
-        if record.parents and self._never_had_a_leader(group):
+        if record.parents and not self.epochs.highest(group) and self._never_had_a_leader(group):
             # Until a child range has had a leader, direct clients to the leader of its parent.
             parents = {one: self._topics.ranges[one] for one in record.parents if one in self._topics.ranges}
             group = next(iter(overlapping(parents, partition.index, partition.index)), group)
@@ -273,18 +271,17 @@ class RangesView:
         )
         leader = known.leader if is_listed and not self._topics.is_restoring(partition) else NO_NODE
         epoch = known.epoch
-        if leader == NO_NODE:
-            # Never -1, on which clients forget the epoch that they know. They ignore one that is merely too low.
-            epoch = max(epoch, self._last_epoch(group))
-        return Leadership(leader, epoch, record.ordered(known.replicas), record.ordered(known.in_sync))
+        if leader != self.node_id:
+            # Without a leader, `known` has -1 or the term of a candidate, which the next leader may not reach.
+            epoch = max(self._last_epoch(group), 0 if known.leader == NO_NODE else epoch)
+            leader = leader if epoch == known.epoch else NO_NODE  # It has been deposed.
+        return Leadership(leader, epoch, record.ordered(known.replicas), record.ordered(known.in_sync), group)
 
     def _last_epoch(self, group: int) -> int:
-        return max(
-            self._replica_manager.stored_term(group),
-            self.leaders.last_term(group),
-            recorded_epoch(self._metadata, group),
-            self._topics.ranges[group].base_term,
-        )
+        record, hosted = self._topics.ranges[group], self._replica_manager.hosted.get(group)
+        # A single broker records no epochs. An only replica has won each of its elections.
+        own = hosted.initial_term if hosted is not None and record.holders == {self.node_id} else 0
+        return max(FIRST_EPOCH, record.base_term, self.epochs.highest(group), own)
 
     def _never_had_a_leader(self, group: int) -> bool:
         """Return whether this node knows of no leader of the range so far. An election may be under way."""
@@ -292,9 +289,9 @@ class RangesView:
             return False
         hosted, base_term = self._replica_manager.hosted.get(group), self._topics.ranges[group].base_term
         if hosted is None or hosted.replica is None:
-            return self._last_epoch(group) <= base_term
+            return max(self._replica_manager.stored_term(group), self.epochs.highest(group)) <= base_term
         # A leader may have failed before its first entry was durable here, and clients may know its epoch.
-        led_term = max(hosted.initial_term, self.leaders.last_term(group))
+        led_term = max(hosted.initial_term, self.epochs.highest(group))
         return not hosted.replica.last_index and led_term <= base_term
 
     def of_group(self, group: int) -> Leadership:

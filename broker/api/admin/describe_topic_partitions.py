@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from broker.api.data.metadata import leadership
+from broker.api.data.metadata import PartitionLeaders
 from broker.api.operations import TOPIC, allowed
 from broker.config import topic_names
 from broker.controller.controller import Controller
@@ -28,7 +28,7 @@ def handle(node: Controller, call: Call, request: DescribeTopicPartitionsRequest
     names = sorted(named or (topic.name for topic in node.topics))
     left = min(max(request.response_partition_limit, 1), MAX_PARTITIONS)
     found: list[Any] = []
-    next_cursor = None
+    next_cursor, leaders = None, PartitionLeaders(node, call)
     for name in names:
         yield 2
         if name < start[0]:
@@ -45,21 +45,20 @@ def handle(node: Controller, call: Call, request: DescribeTopicPartitionsRequest
             break
         partitions = topic.partitions[first : first + left]
         left -= len(partitions)
-        found.append(_topic(node, call, topic, partitions))
+        found.append(_topic(leaders, topic, partitions))
         if first + len(partitions) < len(topic.partitions):
             next_cursor = {"topic_name": name, "partition_index": first + len(partitions)}
             break
     call.answer(topics=found, next_cursor=next_cursor)
 
 
-def _topic(node: Controller, call: Call, topic: ReplicatedTopic, partitions: Any) -> Any:
-    down = node.cluster.down_nodes()
+def _topic(leaders: PartitionLeaders, topic: ReplicatedTopic, partitions: Any) -> Any:
     return {
         "error_code": ErrorCode.none,
         "name": topic.name,
         "topic_id": topic.id,
         "partitions": (
-            {**leadership(node, call, partition, down), "eligible_leader_replicas": (), "last_known_elr": ()}
+            {**leaders.describe(partition), "eligible_leader_replicas": (), "last_known_elr": ()}
             for partition in partitions
         ),
         "topic_authorized_operations": allowed(TOPIC, True),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -37,14 +37,12 @@ def describe(
     node: NodeOrController, call: Call, request: MetadataRequest, creator: ControllerTopics | None = None
 ) -> Steps[None]:
     """Answer from this node's view. A missing topic is created by `creator`, or reported as unknown."""
-    wanted = request.topics
+    wanted, leaders = request.topics, PartitionLeaders(node, call)
     asked = getattr(request, "include_topic_authorized_operations", False)
     cluster_asked = getattr(request, "include_cluster_authorized_operations", False)
     if wanted is None or (not wanted and call.version == 0):
         is_visible = call.visibility.topic
-        listed = (
-            _topic(node, call, one, asked) if is_visible(one.name) else None for one in list(node.topics)
-        )
+        listed = (_topic(leaders, one, asked) if is_visible(one.name) else None for one in list(node.topics))
         _answer(node, call, listed, cluster_asked)
         return
     if call.version < TOPIC_ID_VERSION and any(
@@ -63,7 +61,7 @@ def describe(
         if isinstance(result, KafkaError):
             found.append(_absent(call, name, None, result.code))
         else:
-            found.append(_topic(node, call, result, asked))
+            found.append(_topic(leaders, result, asked))
         pending.arrive()
 
     # If a request gives both, the topic id takes precedence over the name.
@@ -75,7 +73,7 @@ def describe(
         seen.add((topic_id, name))
         topic = node.topics.get(name) if name is not None else node.topics.get_by_id(topic_id)
         if topic is not None:
-            found.append(_topic(node, call, topic, asked))
+            found.append(_topic(leaders, topic, asked))
         elif name is None:
             found.append(_absent(call, None, topic_id, ErrorCode.unknown_topic_id))
         elif not topic_names.is_legal(name):
@@ -96,30 +94,39 @@ def _named(one: MetadataRequestTopic) -> tuple[UUID | None, str | None]:
     return (topic_id, None) if topic_id is not None else (None, one.name)
 
 
-def leadership(
-    node: NodeOrController, call: Call, partition: Partition, down: Collection[int]
-) -> dict[str, Any]:
-    """Return a partition's fields for Metadata and DescribeTopicPartitions. `down` are the unreachable nodes."""
-    call.meter.spent_us += _LEADERSHIP_COST_US
-    known = node.cluster.leadership(partition)
-    return {
-        "error_code": ErrorCode.none if known.leader != NO_NODE else ErrorCode.leader_not_available,
-        "partition_index": partition.index,
-        "leader_id": known.leader,
-        "leader_epoch": known.epoch,
-        "replica_nodes": known.replicas,
-        "isr_nodes": known.in_sync,
-        "offline_replicas": tuple(replica for replica in known.replicas if replica in down),
-    }
+class PartitionLeaders:
+    """Describes the partitions of one response, and holds the response back until their epochs are recorded."""
+
+    def __init__(self, node: NodeOrController, call: Call) -> None:
+        self._view = node.cluster
+        self._meter = call.meter
+        self._down = node.cluster.down_nodes()
+        self._epochs: dict[int, int] = {}
+        call.confirm_before_answer(partial(node.cluster.epochs.when_recorded, self._epochs))
+
+    def describe(self, partition: Partition) -> dict[str, Any]:
+        """Return a partition's fields for Metadata and DescribeTopicPartitions."""
+        self._meter.spent_us += _LEADERSHIP_COST_US
+        known = self._view.leadership(partition)
+        if known.group is not None:
+            self._epochs[known.group] = max(known.epoch, self._epochs.get(known.group, 0))
+        return {
+            "error_code": ErrorCode.none if known.leader != NO_NODE else ErrorCode.leader_not_available,
+            "partition_index": partition.index,
+            "leader_id": known.leader,
+            "leader_epoch": known.epoch,
+            "replica_nodes": known.replicas,
+            "isr_nodes": known.in_sync,
+            "offline_replicas": tuple(replica for replica in known.replicas if replica in self._down),
+        }
 
 
-def _topic(node: NodeOrController, call: Call, topic: ReplicatedTopic, asked: bool) -> Any:
-    down = node.cluster.down_nodes()
+def _topic(leaders: PartitionLeaders, topic: ReplicatedTopic, asked: bool) -> Any:
     return {
         "error_code": ErrorCode.none,
         "name": topic.name,
         "topic_id": topic.id,
-        "partitions": (leadership(node, call, partition, down) for partition in topic.partitions),
+        "partitions": (leaders.describe(partition) for partition in topic.partitions),
         "topic_authorized_operations": allowed(TOPIC, asked),
     }
 

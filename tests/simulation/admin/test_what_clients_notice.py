@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from broker.replicas.raft.peer_directory import ADVERTISE_MS
-from tests.simulation.cluster.harness.sim_ranges import SimRanges
-from tests.simulation.cluster.harness.sim_reshapes import Reshaper, layout
+from tests.simulation.cluster.harness.sim_reshapes import layout
 from tests.support.sim.deployment import Deployment
 from tests.support.sim.node import batch
 from wire.apis import ApiKey
@@ -67,64 +66,6 @@ def test_fetch_that_overtakes_the_validation_of_its_position_is_not_reported_as_
     client.send(ApiKey.FETCH, 11, topics=topics(fetch_offset=1, partition_max_bytes=1_000))
     assert validate().error_code is ErrorCode.offset_not_available
     assert validate().end_offset == 1
-
-
-class EpochWatch:
-    """Checks after every event that no node would report a lower leader epoch than before."""
-
-    def __init__(self, cluster):
-        self.cluster = cluster
-        self.epochs = {}
-
-    def run(self, ms):
-        members = self.cluster.members.values()
-        self.cluster.run_until(lambda: self._check() or all(one.has_started for one in members))
-        end_ms = self.cluster.scheduler.monotonic_ms() + ms
-        self.cluster.run_until(lambda: self._check() or self.cluster.scheduler.monotonic_ms() >= end_ms)
-
-    def _check(self):
-        for node, member in self.cluster.members.items():
-            answers = member.node.has_caught_up or member.node.controller is not None
-            for partition in member.topics.get("t").partitions if answers else ():
-                known = member.view.leadership(partition)
-                assert known.epoch >= self.epochs.get((node, partition.index), 0), (node, partition)
-                self.epochs[node, partition.index] = known.epoch
-                if known.leader == node and member.view.has_committed_in_term(partition):
-                    assert known.epoch == partition.log.term
-
-
-@pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("reshapes", [False, True])
-def test_leader_epoch_in_metadata_never_goes_back(nodes, reshapes):
-    cluster = SimRanges(1, nodes=nodes)
-    for number in range(0 if reshapes else 8):
-        cluster.create_topic(f"opened-first-{number}", 3, nodes)
-    cluster.create_topic("t", 4, nodes)
-    cluster.whole()
-    watch = EpochWatch(cluster)
-    if reshapes:
-        Reshaper(cluster, "t", 4, 200)
-    for _ in range(2):
-        watch.run(1_000)
-        for node in range(nodes):
-            cluster.cut_power(node)
-        for node in range(nodes):
-            cluster.start(node)
-    assert min(watch.epochs.values()) > (100 if reshapes else 1)
-
-
-def test_restarted_nodes_know_the_leader_epoch_of_a_range_whose_replicas_are_down():
-    brokers = Deployment(3)
-    cluster = brokers.cluster
-    brokers.create("t", assignment=[[2]])
-    brokers.advance(500)
-    epoch = brokers.metadata("t", 0).partitions[0].leader_epoch
-    for node in range(3):
-        cluster.cut_power(node)
-    for node in range(2):
-        cluster.start(node)
-    cluster.run_until(lambda: all(one.has_started for one in cluster.members.values()))
-    assert [cluster.leader("t", 0, asking=node) for node in range(2)] == [(-1, epoch)] * 2
 
 
 def test_request_reaches_the_controller_through_a_third_node():

@@ -138,10 +138,20 @@ class ClusterLink(Link):
             raise
 
     async def _look_up(self, topic: str) -> None:
+        world = self._actor.world
+        restarted_ms = min((one.started_ms for one in world.machines if one.process.alive), default=0.0)
         answer = await self.ask(
-            ApiKey.METADATA, 9, topics=({"name": topic},), allow_auto_topic_creation=False
+            ApiKey.METADATA, 12, topics=({"name": topic},), allow_auto_topic_creation=False
         )
         for one in answer.topics[0].partitions:
+            seen = world.leader_epochs.setdefault((answer.topics[0].topic_id, one.partition_index), {})
+            before = max((epoch for epoch, at_ms in seen.items() if at_ms < restarted_ms), default=-1)
+            if one.leader_epoch < before:
+                world.faults_found.append(
+                    f"after a restart, the leader epoch of {topic}-{one.partition_index} "
+                    f"went back from {before} to {one.leader_epoch}"
+                )
+            seen.setdefault(one.leader_epoch, world.loop.time_ms)
             if one.leader_id >= 0:
                 self._leaders[topic, one.partition_index] = one.leader_id, one.leader_epoch
 

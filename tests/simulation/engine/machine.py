@@ -88,6 +88,7 @@ class Machine:
         self.count = count
         self.wall_offset_ms = 0
         self.serving = False
+        self.started_ms = 0.0
         self.in_service = True
         """False before a node is added to its cluster and after it has left. The machine then stays off."""
         self.down_until_ms = 0.0
@@ -140,6 +141,7 @@ class Machine:
         """Start a broker on the disk. It sets `serving` once it is ready. Raises Refused."""
         assert not self.process.alive, "one at a time"
         process = self.world.boot(self.number)
+        self.started_ms = process.loop.time_ms
         process.wall_offset_ms = self.wall_offset_ms
         process.burnt = self._died
         process.failed = self._callback_failed

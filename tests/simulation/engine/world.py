@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -77,6 +77,8 @@ class World(SimWorld):
         """The partition count of each topic that the final reads cover."""
         self.groups: dict[str, dict[tuple[str, int], None]] = {}
         """The partitions whose committed offsets are checked at the end, by consumer group."""
+        self.leader_epochs: dict[Hashable, dict[int, float]] = {}
+        """By (topic id, partition): when a client first got each leader epoch from Metadata."""
 
     @property
     def is_cluster(self) -> bool:

@@ -80,6 +80,7 @@ def client(world):
 
 def show(world, view):
     """Make the handlers see `view` as their cluster."""
+    view.epochs = world.member.view.epochs
     world.node.cluster = world.controller.cluster = view
     for log in replicas(world):
         log.leads = getattr(view, "leader", 1) == 1  # Produce asks the replica before the view.
