@@ -184,3 +184,17 @@ def test_a_failing_seed_says_how_to_repeat_it() -> None:
     assert run.returncode == 1, run.stdout
     assert "again: ./run simulate --seeds 1 --first-seed" in run.stdout
     assert "--mutant wrong-index" in run.stdout
+
+
+def test_a_parallel_campaign_prints_its_statistics_and_stops_on_sigterm() -> None:
+    command = [sys.executable, "-m", "tests.simulation", "--seeds", "1000", "--jobs", "2", "--nodes", "1"]
+    command += ["--first-seed", "0", "--mutant", "wrong-index", "--keep-going", "--no-shrink"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, text=True) as campaign:
+        try:
+            assert any("again: " in line for line in campaign.stdout), "a worker returns a result"
+        finally:
+            campaign.terminate()
+        # The workers share the pipe, so it closes only when they have stopped too.
+        output = campaign.stdout.read()
+    assert "virtual seconds in" in output
+    assert "of 1000 seeds:" not in output

@@ -12,13 +12,14 @@ from unittest.mock import patch
 
 import pytest
 
+from broker.cli.offline.recover_command import warning
 from broker.replicas.raft.metadata_group import METADATA_GROUP
 from tests.simulation.cluster.harness.sim_ranges import (
     Operator,
     SimRanges,
     topic_ranges,
 )
-from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lags
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lags, lose_all_but, recovery_of
 from tests.simulation.cluster.harness.sim_transactors import (
     GivenUp,
     Transactor,
@@ -486,6 +487,25 @@ def test_unsafe_recovery_keeps_an_offset_beyond_the_log_end_and_consumers_can_de
         topics=({"topic": "t", "partitions": (wanted,)},),
     )
     assert answer.topics[0].partitions[0].end_offset == 1
+
+
+@pytest.mark.parametrize("is_lost", [True, False])
+def test_unsafe_recovery_names_a_group_whose_offsets_outlive_their_output(is_lost):
+    scene = Scene()
+    cluster = scene.cluster
+    left = (cluster.leader("t", 0)[0] + 1) % 3
+    if is_lost:
+        lags(cluster, left, set(topic_ranges(cluster.members[left])))
+    scene.write(b"output")
+    assert scene.send(5) is OK
+    assert scene.end()
+    cluster.advance(500)
+    lose_all_but(cluster, left)
+    cluster.lost = nothing_is_lost
+    report = "\n".join(warning(recovery_of(cluster, left), replace_lost=False))
+    go_on_alone(cluster, left)
+    assert (scene.fetch(), scene.visible()) == (5, [] if is_lost else [b"output"])
+    assert (f"before they run again: {scene.group}" in report) is is_lost, report
 
 
 @pytest.mark.parametrize("cut", ["sink", "group", "all"])

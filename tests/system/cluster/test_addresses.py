@@ -1,6 +1,8 @@
 """Nodes and clients whose idea of an address is not right yet, or no longer."""
 
+import os
 import socket
+import subprocess
 from unittest.mock import patch
 
 import pytest
@@ -9,7 +11,7 @@ from kafka import KafkaConsumer, TopicPartition
 from broker.app import own_addresses
 from broker.config.broker_config import BrokerConfig
 from broker.config.sources import ConfigError
-from tests.support.broker_process import BrokerProcess, free_port
+from tests.support.broker_process import CHECKOUT, BrokerProcess, free_port
 from tests.support.raw.kafka import RawKafka
 from tests.system.cluster.harness.brokers import Brokers
 from tests.system.cluster.test_retention import wait_until
@@ -29,6 +31,22 @@ def test_node_waits_until_its_own_name_resolves_to_this_machine(caplog):
         own_addresses.wait_for_own_addresses(config)
     assert resolve.call_count == 3
     assert "cannot use pod-1 for the peer listener" in caplog.text
+
+
+def test_serve_names_the_host_that_it_waits_for_and_stops_on_sigterm(tmp_path):
+    command = BrokerProcess(tmp_path / "data", args=["--peers", "1@pod-1.invalid:9192"]).command()
+    env = os.environ | {"SEALOG_CLUSTER_SECRET": "s" * 16}
+    with subprocess.Popen(command, cwd=CHECKOUT, env=env, stderr=subprocess.PIPE, text=True) as node:
+        try:
+            line = ""
+            for line in node.stderr:
+                if "Waiting until the name resolves" in line:
+                    break
+            assert "cannot use pod-1.invalid for the peer listener" in line
+            node.terminate()
+            assert node.wait(30) == 0
+        finally:
+            node.kill()
 
 
 def test_peer_listener_binds_another_address_than_it_advertises(tmp_path):

@@ -3,6 +3,8 @@
 import asyncio
 import errno
 import os
+import subprocess
+import sys
 from contextlib import closing
 from unittest.mock import Mock
 
@@ -10,6 +12,14 @@ import pytest
 
 from storage.io import real_file
 from storage.io.real_disk import RealDisk
+from tests.support.broker_process import CHECKOUT
+
+READ_WITHOUT_RWF_NOWAIT = """
+import os, sys
+vars(os).pop("RWF_NOWAIT", None)
+from storage.io.real_disk import RealDisk
+print(bytes(RealDisk(sys.argv[1], print).open("f").pread_cached(4, 0)).decode())
+"""
 
 
 @pytest.mark.parametrize("call", ["preadv", "posix_fallocate", "posix_fadvise", "eventfd"])
@@ -33,3 +43,11 @@ async def test_file_is_written_flushed_and_read_without(call, refusal, tmp_path,
         assert await flushed is None
         file.will_read(6, 0)
         assert (file.pread_cached(6, 0), file.size()) == (b"data\0\0", 4096)
+
+
+def test_file_is_read_in_a_python_without_rwf_nowait(tmp_path):
+    """conda-forge builds such a Python. A new process is needed, because the flag is looked up on import."""
+    (tmp_path / "f").write_text("data")
+    command = [sys.executable, "-c", READ_WITHOUT_RWF_NOWAIT, tmp_path]
+    run = subprocess.run(command, cwd=CHECKOUT, capture_output=True, text=True, check=False)
+    assert run.stdout == "data\n", run.stderr

@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.sim.groups import committed
 from tests.support.sim.layout import directory_of
+from tests.support.sim.node import ConnectionClosed
 from tests.support.sim.producer import Producer, list_offset, read_all
 from tests.unit.broker.api.transactions.test_multi_producer import World, member
 from wire.errors import ErrorCode
@@ -139,6 +140,18 @@ def test_a_failed_write_does_not_abort_what_was_acknowledged_before(v2: bool) ->
     assert other.send("t", {0: [b"fails"]}) == {0: ErrorCode.kafka_storage_error}
     producer.end_request(True)  # It waits for the vote of the failed range.
     world.scheduler.advance(1_000)
+    cut_power(world, producer)
+    assert producer.end() is OK
+    assert read_all(world.client(), "t")[0] == VALUES
+
+
+@both_protocols
+def test_a_commit_that_meets_a_full_disk_can_be_repeated(v2: bool) -> None:
+    world, producer = start(v2=v2)
+    producer.send("t", {0: VALUES})
+    world.disk.fail("write", world.coordinator_log, error=errno.ENOSPC, times=3)
+    with pytest.raises(ConnectionClosed):  # The outcome is unknown, so the broker reports none.
+        producer.end()
     cut_power(world, producer)
     assert producer.end() is OK
     assert read_all(world.client(), "t")[0] == VALUES
