@@ -151,7 +151,8 @@ class LostRanges:
         """Return the highest term of a leaderless range that is known. Raises KafkaError unless it is lost."""
         if record.becomes:
             raise KafkaError(ErrorCode.invalid_request, f"{record.name} is being split or merged")
-        terms = [record.base_term, self._term.view.of_group(group).epoch]
+        view = self._term.view
+        terms = [record.base_term, view.of_group(group).epoch, view.epochs.highest(group)]
         for node in sorted(record.holders):
             try:
                 response: ReplicaStatesResponse = await self._term.ask(

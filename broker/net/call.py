@@ -199,6 +199,10 @@ class Call(Struct, eq=False):
         deliver = self._deliver
 
         def deliver_when_confirmed(call: Call, buffers: Sequence[Buffer] | None) -> None:
+            # A closed connection is no longer charged for its response, so the wait must not keep it.
+            held = list(buffers or ())
+            call.on_abandoned = held.clear
+            buffers = held if buffers is not None else None
             confirm(lambda error: deliver(call, buffers) if error is None else call.disconnect(str(error)))
 
         self._deliver = deliver_when_confirmed

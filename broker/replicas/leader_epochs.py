@@ -77,7 +77,7 @@ class LeaderEpochs:
             if self._metadata.get(keys.replicated_range(group)) is not None:
                 self.leaders.note_term(group, epoch)
             if self._members.has_peers:  # A single broker has every epoch in its hard states.
-                self._unrecorded[group] = max(epoch, self._unrecorded.get(group, 0))
+                self._add(group, epoch)
                 must_wait = not self._has_controller_of(self._blocked_term)
         if must_wait:
             self._waiting.append(done)
@@ -86,6 +86,9 @@ class LeaderEpochs:
             self._tasks.spawn(self._record())
         if not must_wait:
             done(None)
+
+    def _add(self, group: int, epoch: int) -> None:
+        self._unrecorded[group] = max(epoch, self._unrecorded.get(group, 0))
 
     async def _record(self) -> None:
         while self._unrecorded:
@@ -96,6 +99,9 @@ class LeaderEpochs:
                 await self._rpc.call(self._members.controller_id, RecordEpochsRequest(epochs), _RETRY)
                 self._blocked_term = None
             except RpcFailed as failure:
+                # The next round repeats them, so that this node notices when the controller commits again.
+                for group, epoch in epochs.items():
+                    self._add(group, epoch)
                 if not self._has_controller_of(term):
                     error = failure
                 elif self._blocked_term != term:

@@ -33,8 +33,6 @@ class SequenceGaps:
         term = partition.log.term
         if not self._has_peers or term == 1:
             return False  # No other node has led the partition.
-        if partition.producers.resumes(header):
-            return False  # No batch is missing.
         state = partition.producers.states.get(header.producer_id)
         if state is not None and partition.epoch_at(state.batches[-1][3]) == term:
             return False  # The producer had moved to this leader already.

@@ -28,8 +28,9 @@ SEQUENCE_MASK: Final = 0x7FFFFFFF
 """Sequences run from 0 to 2^31 - 1 and then start again at 0."""
 RECLAIM_PAUSE_MS: Final = 1_000
 RECLAIM_TO: Final = 0.9
-EXPIRED_PER_RANGE: Final = 10_000
-"""How many expired producers a range remembers. Its partitions get equal shares, and drop their oldest first."""
+EXPIRED_PER_RANGE: Final = 1_000
+"""How many expired producers a range remembers. Its partitions get equal shares, and drop their oldest first.
+Each takes about 230 bytes of memory, and 10 bytes in every footer."""
 MIN_EXPIRED_PER_PARTITION: Final = 16
 _EXPIRED_ROW_LENGTH: Final = 3
 

@@ -112,6 +112,8 @@ def forgive_gap(
     if transaction is not None:
         may_be_lost = is_explained or state.node.participants.follows_loss(partition, transaction)
         is_explained = may_be_lost and state.call.version < IMPLICIT_ADD_VERSION
+    if is_explained and partition.producers.resumes(header):
+        return  # No batch is missing.
     if state.node.cluster.sequence_gaps.needs_retry(partition, header):
         raise KafkaError(ErrorCode.not_enough_replicas, gap.message) from gap
     if overtakes or not is_explained:

@@ -78,6 +78,10 @@ class Metadata:
         """The range records by Raft group."""
         return ranges_in(self.records)
 
+    def leader_epoch(self, group: int) -> int:
+        """Return the highest leader epoch of a range that was reported to a client, or 0 if none is recorded."""
+        return int(self.records.get(keys.leader_epochs(group), {}).get(str(group), 0))
+
 
 def _metadata_segments(disk: Disk, files: ExitStack) -> list[Segment]:
     """Open the segments that the next start would find. They are the copies if a snapshot is being installed."""

@@ -164,6 +164,7 @@ class Recovery:
                 metadata.ranges,
             )
             self._inspect_ranges(found, table)
+        found.highest_term = max([found.highest_term, *map(metadata.leader_epoch, found.ranges)])
         return found, metadata
 
     def _founders(self) -> tuple[int, ...]:
@@ -314,7 +315,8 @@ class Recovery:
                 key, state = keys.replicated_range(group), table.state(group)
                 if group in self.found.replicas or group in self.found.replaced:
                     replica = self.found.replicas.get(group)
-                    term = max(state.term, replica.last_term if replica is not None else 0)
+                    last_term = replica.last_term if replica is not None else 0
+                    term = max(state.term, last_term, self._metadata.leader_epoch(group))
                     table.recover(group, since, self._recovered_state(term))
                 elif group in plan.fresh:
                     record = RangeRecord.of(plan.puts.get(key, self._metadata.records[key]))

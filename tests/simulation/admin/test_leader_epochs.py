@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import errno
+import weakref
 from unittest.mock import patch
 
 import pytest
 
+from broker.app.request_router import RequestRouter
+from broker.net.call import Call
+from broker.replicas.leader_epochs import raise_epochs
 from tests.simulation.cluster.harness.sim_ranges import SimRanges
+from tests.simulation.cluster.harness.sim_recovery import go_on_alone, lose_all_but
 from tests.simulation.cluster.harness.sim_reshapes import Reshaper
 from tests.support.sim.deployment import Deployment
 from wire.apis import ApiKey
@@ -79,6 +84,23 @@ def test_leader_epoch_in_metadata_never_goes_back(nodes, factor, splits, seed):
     assert max(watch.highest.values()) > (100 if splits else 1)
 
 
+def test_single_broker_knows_its_leader_epochs_before_it_has_opened_its_ranges():
+    broker = Deployment(1)
+    for number in range(150):
+        broker.create(f"t{number}")
+    broker.restart()
+    assert broker.metadata("t149").partitions[0].leader_epoch == 2
+    seen, on_caught_up = [], RequestRouter.on_caught_up
+
+    def observe(router):
+        on_caught_up(router)
+        seen.extend(router.cluster.leadership(topic.partitions[0]) for topic in router.topics)
+
+    with patch.object(RequestRouter, "on_caught_up", observe):
+        broker.restart()
+    assert {one.epoch for one in seen if one.leader < 0} == {2}
+
+
 def restart_the_only_replica(cluster, node):
     cluster.cut_power(node)
     cluster.start(node)
@@ -124,12 +146,68 @@ def test_node_that_loses_the_controller_does_not_report_an_unrecorded_epoch():
     assert not client.answers
 
 
+def full_disks():
+    """Make the followers of the metadata group refuse all entries."""
+    full = OSError(errno.ENOSPC, "No space left on device")
+    return patch("broker.replicas.manager.reserve_metadata_space", side_effect=full)
+
+
 def test_clients_find_their_leaders_while_full_disks_block_the_metadata_log():
     brokers, node = cluster_with_an_unrecorded_epoch()
-    full = OSError(errno.ENOSPC, "No space left on device")
-    with patch("broker.replicas.manager.reserve_metadata_space", side_effect=full) as refuse:
+    with full_disks() as refuse:
         assert brokers.metadata("t", node).partitions[0].leader_id == node
         assert refuse.called
         began_ms = brokers.scheduler.monotonic_ms()
         assert brokers.metadata("t", node).partitions[0].leader_id == node
         assert brokers.scheduler.monotonic_ms() == began_ms, "only the first request waits"
+
+
+def test_node_waits_for_the_record_again_once_the_disks_have_space():
+    brokers, node = cluster_with_an_unrecorded_epoch()
+    cluster, other = brokers.cluster, 3 - node - brokers.controller
+    brokers.advance(500)
+    with full_disks():
+        brokers.metadata("t", other)
+    brokers.advance(1_000)
+    restart_the_only_replica(cluster, node)
+    brokers.advance(500)
+    assert cluster.leader("t", 0, asking=other) == (node, 3)
+    for one in range(3):
+        cluster.cut_power(one)
+    for one in {0, 1, 2} - {node}:
+        cluster.start(one)
+    brokers.advance(2_000)
+    assert cluster.leader("t", 0, asking=other) == (-1, 3)
+
+
+def test_closed_connection_frees_its_waiting_response():
+    brokers, node = cluster_with_an_unrecorded_epoch()
+    client, answer_raw, responses = brokers.client(node), Call.answer_raw, []
+
+    def observe(call, buffers):
+        views = [memoryview(one) for one in buffers]
+        responses.append(weakref.ref(views[0]))
+        answer_raw(call, views)
+
+    with patch.object(Call, "answer_raw", observe):
+        client.send(ApiKey.METADATA, 9, topics=[{"name": "t"}])
+    assert responses[0]() is not None
+    client.session.lost()
+    assert responses[0]() is None
+
+
+@pytest.mark.parametrize("has_replica", [True, False])
+def test_unsafe_recovery_continues_above_the_recorded_epoch(has_replica):
+    brokers = Deployment(3)
+    cluster, node = brokers.cluster, brokers.controller
+    brokers.create("t", assignment=[[0, 1, 2] if has_replica else [(node + 1) % 3]])
+    store = brokers.node(node).metadata.store
+    # As if the other replicas had held these elections without the survivor.
+    store.apply(raise_epochs(store, {brokers.node(node).topics.get("t").group_of(0): 5_000}))
+    brokers.advance(500)
+    lose_all_but(cluster, node)
+    go_on_alone(cluster, node, replace_lost=True)
+    brokers.advance(1_000)
+    leader, epoch = cluster.leader("t", 0)
+    assert leader == node
+    assert epoch > 5_000

@@ -130,6 +130,17 @@ def test_second_batch_of_a_producer_whose_state_expired_does_not_overtake_the_fi
     assert [one.base_offset for one in results[1:]] == [9, 10]
 
 
+def test_refusal_on_the_same_connection_is_no_obstacle_once_another_leader_has_appended_the_batch():
+    scene = Scene(transactional=False)
+    cluster, follower = scene.cluster, (scene.leader + 1) % 3
+    client = cluster.client(follower)
+    assert scene.produce(client, 0).error_code is ErrorCode.not_leader_or_follower
+    assert scene.produce(cluster.client(scene.leader), 0).base_offset == 0
+    scene.change_leader()
+    cluster.members[follower].topics.get("t").partitions[0].producers.evict(7)
+    assert scene.produce(client, 1).base_offset == 1
+
+
 def test_restarted_single_broker_accepts_an_unknown_producer_at_once():
     broker = Deployment(1)
     broker.create("t")
