@@ -12,6 +12,7 @@ from broker.replicas.raft.peer_links import PeerLinks
 from storage.io.stall_detector import StallDetector
 from tests.simulation.detection import must_be_found
 from tests.simulation.engine import simulation
+from tests.simulation.engine.cluster_machine import RAFT
 from tests.simulation.engine.modes import Case
 from tests.simulation.engine.mutants import NEED_LONG_MODE, planted
 from tests.simulation.engine.plan import FOREVER_MS, Fault, Plan
@@ -62,6 +63,8 @@ def assert_heals(run: Run) -> None:
 def test_a_node_with_udp_but_no_tcp_loses_its_ranges(run: Run, ways: list[tuple[int, int]]) -> None:
     cut(run, ways, "streams")
     assert run.makes_progress(), run.world.faults_found
+    # Election timeouts are random, so a shard that the client does not use may be the last to elect a leader.
+    run.world.advance(RAFT.election_timeout_ms)
     assert 0 not in led_by(run)
     sender, receiver = ways[0]
     assert f"node {receiver} receives UDP from node {sender}, but nothing over TCP" in problems(run, receiver)
