@@ -49,6 +49,10 @@ class EpochWatch:
         now_ms = self.cluster.scheduler.monotonic_ms()
         for node, member in self.cluster.members.items():
             serves = member.has_caught_up or member.node.controller is not None
+            for partition in member.topics.get("t").partitions if serves else ():
+                known = member.view.leadership(partition)
+                if known.leader == node and member.view.has_committed_in_term(partition):
+                    assert known.epoch == partition.log.term
             if serves and node not in self._clients and now_ms >= self._due_ms[node]:
                 self._due_ms[node] = now_ms + 1  # Virtual time passes only while the nodes are idle.
                 self._clients[node] = self.cluster.client(node)
@@ -71,17 +75,18 @@ def test_leader_epoch_in_metadata_never_goes_back(nodes, factor, splits, seed):
     for number in range(0 if splits else 8):
         cluster.create_topic(f"opened-first-{number}", 3, nodes)
     cluster.create_topic("t", 4, factor)
+    cluster.whole()
     watch = EpochWatch(cluster)
     if splits:
         Reshaper(cluster, "t", 4, 200)
     for _ in range(2):
-        watch.run(500)
+        watch.run(1_000)
         if splits:
             watch.run_until_an_epoch_rises()
         for _ in range(3):
             watch.restart_all()
             watch.run_until_an_epoch_rises()
-    assert max(watch.highest.values()) > (100 if splits else 1)
+    assert min(watch.highest.values()) > (100 if splits else 1)
 
 
 def test_single_broker_knows_its_leader_epochs_before_it_has_opened_its_ranges():
