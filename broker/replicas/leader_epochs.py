@@ -1,8 +1,8 @@
 """Keeps the leader epochs that clients see in Metadata from going back.
 
-A range elects its leader without the controller, and the other nodes learn the term from reports that a restart
-forgets. So a node has the controller commit an epoch to the metadata before it reports that epoch to a client. A
-restarted node catches up with the metadata before it answers. See docs/raft.md, "Leader epochs".
+A range elects its leader without the controller, and nodes without a replica keep the new epoch only in memory. So a
+node asks the controller to commit an epoch to the metadata log before it reports that epoch to a client. A restarted
+node catches up with that log before it answers. See docs/raft.md, "Leader epochs".
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Members(Protocol):
 
 
 class LeaderEpochs:
-    """Has the controller record leader epochs. All waits of a node share one request in flight."""
+    """Asks the controller to commit leader epochs, in batches, with at most one `RecordEpochsRequest` in flight."""
 
     def __init__(self, rpc: RpcEndpoint, members: Members, metadata: MetaStore, leaders: Leaders) -> None:
         self._rpc = rpc
@@ -65,10 +65,10 @@ class LeaderEpochs:
         return bool(epoch <= record.value.get(str(group), 0))
 
     def when_recorded(self, epochs: Mapping[int, int], done: Done) -> None:
-        """Call `done(None)` when these epochs, by Raft group, may be reported. That is usually before this returns.
+        """Call `done(None)` once `epochs` (by Raft group) are committed, or immediately if they already are.
 
-        `done` gets `RpcFailed` if the controller was lost. If the controller cannot commit, as when most disks are
-        completely full, the epochs are reported without a record, so that consumers still find their leaders.
+        `done` gets `RpcFailed` if this node loses contact with the controller. If the controller is reachable but
+        cannot commit, `done` gets None after about three seconds, so that consumers still find their leaders.
         """
         must_wait = False
         for group, epoch in epochs.items():

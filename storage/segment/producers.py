@@ -7,7 +7,7 @@ Invariants:
 - All partitions of a range share one budget. At its limit, long-idle producers are evicted, and if there are none,
   new producers are rejected.
 - A producer with an open transaction is never evicted, because a retry of its first batch would be appended twice.
-- An expired or evicted producer leaves only its next sequence behind, by which a new leader recognizes its next batch.
+- After a producer expires, its epoch and next sequence are kept, so a new leader can tell that no batch is missing.
 
 Source: Kafka's ProducerStateManager and ProducerAppendInfo (KIP-98, KIP-360); KIP-890 for transactions v2.
 """
@@ -30,7 +30,7 @@ RECLAIM_PAUSE_MS: Final = 1_000
 RECLAIM_TO: Final = 0.9
 EXPIRED_PER_RANGE: Final = 1_000
 """How many expired producers a range remembers. Its partitions get equal shares, and drop their oldest first.
-Each takes about 230 bytes of memory, and 10 bytes in every footer."""
+Each producer takes about 230 bytes of memory, and 10 bytes in every footer."""
 MIN_EXPIRED_PER_PARTITION: Final = 16
 _EXPIRED_ROW_LENGTH: Final = 3
 
